@@ -16,70 +16,51 @@ pub use import::ImportOptions;
 pub use tertulia_protocol::backup::{Content, Definitions, Message};
 pub use transfer::{MessagePage, PAGE_MESSAGES_MAX};
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::users::Users;
 use crate::cursors::Paginator;
 use crate::messages::replica_errors::ErrorTranslator;
 use crate::objects::Objects;
 use crate::objects::lifecycle::SubscriptionLifecycle;
 use crate::objects::lookup::Lookup;
-use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
-use tertulia_base::memory::Memory;
-use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::record::{DeletionState, Quotas, Record, RecordState, Value};
 use tertulia_replication::operations::admin::backup::MessageBackup;
-use tertulia_security::{DataKey, Keys};
+use tertulia_security::DataKey;
 
 /// Exports and imports on behalf of administrators.
 pub struct Backups {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     users: Arc<Users>,
     lookup: Arc<Lookup>,
     lifecycle: Arc<SubscriptionLifecycle>,
     objects: Arc<Objects>,
     errors: ErrorTranslator,
     message_backup: Arc<MessageBackup>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
-    keys: Arc<Keys>,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
-    memory: Memory,
     default_quotas: Quotas,
 }
 
 impl Backups {
     pub(super) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         users: &Arc<Users>,
         lookup: &Arc<Lookup>,
         lifecycle: &Arc<SubscriptionLifecycle>,
         objects: &Arc<Objects>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             users: users.clone(),
             lookup: lookup.clone(),
             lifecycle: lifecycle.clone(),
             objects: objects.clone(),
-            errors: ErrorTranslator::new(records),
+            errors: ErrorTranslator::new(&ctx.records),
             message_backup: deps.replication.operations.backup.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
-            keys: deps.keys.clone(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
-            memory: deps.memory.clone(),
             default_quotas: deps.settings.default_quotas,
         }
     }
@@ -90,15 +71,15 @@ impl Backups {
     /// `Forbidden`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn record_completion(&self, caller: &Caller) -> BrokerResult<()> {
-        self.access.confirm_admin(caller).await?;
-        let seconds = self.clock.wall_ms() / 1_000;
+        self.ctx.access.confirm_admin(caller).await?;
+        let seconds = self.ctx.clock.wall_ms() / 1_000;
         metrics::gauge!("tertulia_backup_last_success_timestamp_seconds").set(seconds as f64);
         Ok(())
     }
 
     /// Waits until the catalog has every record that was decided before the call.
     async fn sync_catalog(&self) -> BrokerResult<()> {
-        if self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
+        if self.ctx.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             Ok(())
         } else {
             Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored })
@@ -113,12 +94,12 @@ impl Backups {
     ) -> BrokerResult<Option<Vec<u8>>> {
         let message = "cursor was not issued for this list; omit it to start from the first page";
         paginator
-            .decode_cursor(&self.keys, cursor)
+            .decode_cursor(&self.ctx.keys, cursor)
             .map_err(|_| BrokerError::invalid("cursor", "cursor", message))
     }
 
     fn unwrap_key(&self, generation: Generation, wrapped: &[u8]) -> BrokerResult<DataKey> {
-        self.keys.unwrap(generation, wrapped).ok_or_else(|| {
+        self.ctx.keys.unwrap(generation, wrapped).ok_or_else(|| {
             tracing::error!(%generation, "failed to decrypt a key with the cluster secret");
             BrokerError::Internal
         })

@@ -13,19 +13,17 @@ pub(super) mod rollback;
 pub mod rotation;
 pub mod upgrade;
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::{BrokerDeps, BrokerResult, Caller, ClusterDeps, Page};
 use health_issues::{confirmed_issues, describe_issues, describe_links};
 use rotation::Rotation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::Zone;
 use tertulia_base::tasks::{PANIC_REPORT_TIME, TaskRunner, TaskState};
-use tertulia_metadata::{Catalog, Registers};
 pub use tertulia_net::health::HealthIssue;
 pub use tertulia_net::membership::Usage;
 use tertulia_net::membership::{Health, Member, Members, SecretReport};
@@ -34,7 +32,6 @@ use tertulia_replication::operations::admin::node_reports::NodeReporter;
 use tertulia_replication::operations::admin::replica_status::{NodeLag, ReplicaStatus};
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::repair::Repairer;
-use tertulia_security::Keys;
 use upgrade::PendingUpgrade;
 
 /// The state of the cluster as seen from one node.
@@ -152,50 +149,38 @@ impl NodeLiveness {
 
 /// Reports on the cluster's members, and requests and executes layout changes.
 pub struct ClusterControl {
-    access: Arc<Access>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
+    ctx: Context,
     coordinator: Arc<Coordinator>,
     replica_status: Arc<ReplicaStatus>,
     reporter: Arc<NodeReporter>,
     repairer: Arc<Repairer>,
-    keys: Arc<Keys>,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
-    tasks: Arc<TaskRunner>,
     cluster: ClusterDeps,
 }
 
 impl ClusterControl {
-    pub(super) fn new(deps: &BrokerDeps, access: &Arc<Access>) -> Self {
+    pub(super) fn new(ctx: &Context, deps: &BrokerDeps) -> Self {
         Self {
-            access: access.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
+            ctx: ctx.clone(),
             coordinator: deps.replication.coordinator.clone(),
             replica_status: deps.replication.operations.replica_status.clone(),
             reporter: deps.replication.operations.reporter.clone(),
             repairer: deps.replication.repairer.clone(),
-            keys: deps.keys.clone(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
-            tasks: deps.tasks.clone(),
             cluster: deps.cluster.clone(),
         }
     }
 
     /// Starts the tasks that change the layout and rewrap keys.
     pub fn start_tasks(self: &Arc<Self>) {
-        self.clone().start_layout_changes(&self.tasks);
-        self.clone().start_rollback(&self.tasks);
-        self.clone().start_replacements(&self.tasks);
-        self.clone().start_exclusion(&self.tasks);
-        self.clone().start_rewrap(&self.tasks);
+        self.clone().start_layout_changes(&self.ctx.tasks);
+        self.clone().start_rollback(&self.ctx.tasks);
+        self.clone().start_replacements(&self.ctx.tasks);
+        self.clone().start_exclusion(&self.ctx.tasks);
+        self.clone().start_rewrap(&self.ctx.tasks);
     }
 
     /// Returns the runner of this node's background tasks.
     pub fn tasks(&self) -> &Arc<TaskRunner> {
-        &self.tasks
+        &self.ctx.tasks
     }
 
     /// Lists this node's background tasks by name. Requires an administrator.
@@ -204,8 +189,8 @@ impl ClusterControl {
     /// `Forbidden`.
     #[boxed]
     pub async fn list_tasks(&self, caller: &Caller) -> BrokerResult<Page<(String, TaskState)>> {
-        self.access.confirm_admin(caller).await?;
-        Ok(Page { items: self.tasks.states(), next: None })
+        self.ctx.access.confirm_admin(caller).await?;
+        Ok(Page { items: self.ctx.tasks.states(), next: None })
     }
 
     /// Returns the problems of this node's disk, clock, gossip and tasks.
@@ -283,7 +268,7 @@ impl ClusterControl {
         ClusterState {
             cluster_id: format!("{:016x}", deps.initial_layout.id().hash),
             node: deps.node,
-            reported_at_ms: self.clock.wall_ms(),
+            reported_at_ms: self.ctx.clock.wall_ms(),
             layout_version: active.layout.version,
             format_level,
             pending_upgrade: PendingUpgrade::find(format_level, &members),
@@ -301,7 +286,7 @@ impl ClusterControl {
             problems.extend(self.running_node_problems(member));
         }
 
-        if !self.registers.knows_layout() {
+        if !self.ctx.registers.knows_layout() {
             problems.push("this node cannot reach enough members; check the network and start any offline nodes".to_owned());
         }
         problems

@@ -91,10 +91,10 @@ pub use tertulia_replication::operations::admin::link_status::BlockedLink;
 pub use tertulia_security::{redact_tokens, sha256};
 pub use usage::Usage;
 
-use access::Access;
 use access::authenticator::Authenticator;
 use access::credentials::Credentials;
 use access::users::Users;
+use access::{Access, Context};
 use backup::Backups;
 use cluster::ClusterControl;
 use entry::check_if_match;
@@ -124,7 +124,6 @@ use objects::ownership::Ownership;
 use objects::reservations::Reservations;
 use objects::subscriptions::Subscriptions;
 use purges::Purges;
-use records::Records;
 use schedules::Schedules;
 use stats::StatsCollector;
 use std::sync::Arc;
@@ -136,7 +135,7 @@ use webhooks::Webhooks;
 pub struct Broker {
     /// Lets tests set up records that no request could produce.
     #[cfg(any(test, feature = "checks"))]
-    records: Arc<Records>,
+    records: Arc<records::Records>,
     pub access: Arc<Access>,
     pub authenticator: Arc<Authenticator>,
     pub users: Arc<Users>,
@@ -183,60 +182,48 @@ pub struct Broker {
 impl Broker {
     /// Creates the components in dependency order.
     pub fn new(deps: &BrokerDeps) -> Self {
-        let records = Arc::new(Records::new(deps));
-        let access = Arc::new(Access::new(deps, &records));
-        let authenticator = Arc::new(Authenticator::new(deps, &records, &access));
-        let users = Arc::new(Users::new(deps, &records, &access, &authenticator));
-        let credentials =
-            Arc::new(Credentials::new(deps, &records, &access, &authenticator, &users));
+        let ctx = Context::new(deps);
+        let authenticator = Arc::new(Authenticator::new(&ctx, deps));
+        let users = Arc::new(Users::new(&ctx, deps, &authenticator));
+        let credentials = Arc::new(Credentials::new(&ctx, &authenticator, &users));
 
-        let lookup = Arc::new(Lookup::new(deps, &records, &access));
-        let lifecycle = Arc::new(SubscriptionLifecycle::new(deps, &records, &lookup));
-        let deletions = Arc::new(Deletions::new(deps, &records, &access, &lookup, &lifecycle));
-        let idle = Arc::new(IdleExpiry::new(deps, &records, &lookup, &deletions));
-        let objects =
-            Arc::new(Objects::new(deps, &records, &access, &lookup, &lifecycle, &deletions, &idle));
-        let subscriptions = Arc::new(Subscriptions::new(
-            deps, &records, &access, &lookup, &lifecycle, &idle, &objects,
-        ));
-        let grants = Arc::new(Grants::new(deps, &records, &access, &lookup));
-        let reservations = Reservations::new(deps, &records, &access);
-        let ownership =
-            Arc::new(Ownership::new(deps, &records, &access, &users, &lifecycle, &deletions));
+        let lookup = Arc::new(Lookup::new(&ctx, deps));
+        let lifecycle = Arc::new(SubscriptionLifecycle::new(&ctx, deps, &lookup));
+        let deletions = Arc::new(Deletions::new(&ctx, deps, &lookup, &lifecycle));
+        let idle = Arc::new(IdleExpiry::new(&ctx, deps, &lookup, &deletions));
+        let objects = Arc::new(Objects::new(&ctx, deps, &lookup, &lifecycle, &deletions, &idle));
+        let subscriptions =
+            Arc::new(Subscriptions::new(&ctx, &lookup, &lifecycle, &idle, &objects));
+        let grants = Arc::new(Grants::new(&ctx, &lookup));
+        let reservations = Reservations::new(&ctx);
+        let ownership = Arc::new(Ownership::new(&ctx, &users, &lifecycle, &deletions));
 
-        let usage = Arc::new(UsageTracker::new(deps, &access));
-        let links = Arc::new(Links::new(deps, &records, &access, &lookup, &usage));
-        let sources = Arc::new(Sources::new(deps, &records, &access, &lookup, &lifecycle, &idle));
-        let producer = Arc::new(Producer::new(deps, &records, &access, &lookup, &usage, &links));
-        let receiver =
-            Arc::new(Receiver::new(deps, &records, &access, &deletions, &idle, &sources));
+        let usage = Arc::new(UsageTracker::new(&ctx, deps));
+        let links = Arc::new(Links::new(&ctx, deps, &lookup, &usage));
+        let sources = Arc::new(Sources::new(&ctx, deps, &lookup, &lifecycle, &idle));
+        let producer = Arc::new(Producer::new(&ctx, deps, &lookup, &usage, &links));
+        let receiver = Arc::new(Receiver::new(&ctx, deps, &deletions, &idle, &sources));
         let consumers =
-            Arc::new(Consumers::new(deps, &lookup, &deletions, &idle, &sources, &receiver));
-        let settler = Arc::new(Settler::new(
-            deps, &records, &access, &deletions, &sources, &receiver, &consumers,
-        ));
+            Arc::new(Consumers::new(&ctx, deps, &lookup, &deletions, &idle, &sources, &receiver));
+        let settler =
+            Arc::new(Settler::new(&ctx, deps, &deletions, &sources, &receiver, &consumers));
 
-        let browsing = Arc::new(Browsing::new(deps, &records, &sources));
-        let searches = Searches::new(deps, &records, &sources, &browsing);
-        let moves = Arc::new(Moves::new(deps, &records, &deletions, &sources));
-        let message_admin =
-            Arc::new(MessageAdmin::new(deps, &records, &deletions, &sources, &settler));
-        let message_stats = Arc::new(MessageStats::new(deps, &records, &access, &lookup, &links));
+        let browsing = Arc::new(Browsing::new(&ctx, deps, &sources));
+        let searches = Searches::new(&ctx, deps, &sources, &browsing);
+        let moves = Arc::new(Moves::new(&ctx, deps, &deletions, &sources));
+        let message_admin = Arc::new(MessageAdmin::new(&ctx, deps, &deletions, &sources, &settler));
+        let message_stats = Arc::new(MessageStats::new(&ctx, deps, &lookup, &links));
 
-        let maintainer = Arc::new(Maintainer::new(deps, &lookup, &links));
-        let move_tasks =
-            Arc::new(MoveTasks::new(deps, &records, &access, &lookup, &sources, &moves));
-        let schedules =
-            Arc::new(Schedules::new(deps, &records, &access, &lookup, &usage, &links, &producer));
-        let webhooks = Arc::new(Webhooks::new(
-            deps, &records, &access, &lookup, &sources, &consumers, &settler,
-        ));
+        let maintainer = Arc::new(Maintainer::new(&ctx, deps, &lookup, &links));
+        let move_tasks = Arc::new(MoveTasks::new(&ctx, deps, &lookup, &sources, &moves));
+        let schedules = Arc::new(Schedules::new(&ctx, deps, &lookup, &usage, &links, &producer));
+        let webhooks = Arc::new(Webhooks::new(&ctx, deps, &lookup, &sources, &consumers, &settler));
 
-        let backups = Backups::new(deps, &records, &access, &users, &lookup, &lifecycle, &objects);
-        let cluster = Arc::new(ClusterControl::new(deps, &access));
+        let backups = Backups::new(&ctx, deps, &users, &lookup, &lifecycle, &objects);
+        let cluster = Arc::new(ClusterControl::new(&ctx, deps));
         let stats = Arc::new(StatsCollector::new(
+            &ctx,
             deps,
-            &access,
             &lookup,
             &objects,
             &subscriptions,
@@ -245,12 +232,12 @@ impl Broker {
         ));
 
         Self {
-            purges: Arc::new(Purges::new(deps, &records, &access, &lookup, &deletions, &sources)),
-            lockouts: Lockouts::new(deps, &records, &access, &users, &lookup),
-            workers: Workers::new(deps, &lookup, &sources),
+            purges: Arc::new(Purges::new(&ctx, deps, &lookup, &deletions, &sources)),
+            lockouts: Lockouts::new(&ctx, &users, &lookup),
+            workers: Workers::new(&ctx, deps, &lookup, &sources),
             #[cfg(any(test, feature = "checks"))]
-            records,
-            access,
+            records: ctx.records,
+            access: ctx.access,
             authenticator,
             users,
             credentials,
@@ -283,7 +270,7 @@ impl Broker {
             backups,
             cluster,
             stats,
-            memory: deps.memory.clone(),
+            memory: ctx.memory,
             #[cfg(test)]
             deps: deps.clone(),
         }

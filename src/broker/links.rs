@@ -9,10 +9,9 @@ pub(crate) mod blocked;
 mod suspended;
 
 use crate::BrokerDeps;
-use crate::access::Access;
+use crate::access::Context;
 use crate::object::{Object, key_name, record_name};
 use crate::objects::lookup::Lookup;
-use crate::records::Records;
 use crate::usage::UsageTracker;
 use blocked::{BlockCause, Blockage, Blockages, BlockedLinks, LinkKey};
 use futures_util::future::{FutureExt as _, join_all};
@@ -21,7 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use suspended::SuspendedLinks;
 use tertulia_base::boxed;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
 use tertulia_base::limits::{OVERDRAFT_BYTES_MAX, RECEIVE_BYTES_MAX};
 use tertulia_base::names::QueueName;
@@ -43,7 +41,6 @@ use tertulia_replication::operations::send::StoreOutcome;
 use tertulia_replication::quorum::coordinator::{Coordinator, StreamRef};
 use tertulia_replication::quorum::deadline::Deadline;
 use tertulia_replication::replica::settings;
-use tokio_util::sync::CancellationToken;
 
 /// The maximum number of consecutive batches without progress. When it is reached, the remaining
 /// messages wait for a later run.
@@ -129,29 +126,23 @@ impl TargetLimits {
 
 /// Forwards messages from subscriptions into queues, and dead letters to dead-letter queues.
 pub struct Links {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     usage: Arc<UsageTracker>,
-    catalog: Arc<Catalog>,
     coordinator: Arc<Coordinator>,
     browser: Arc<Browser>,
     counter: Arc<MessageCounter>,
     link_status: Arc<LinkStatus>,
     link_mover: Arc<LinkMover>,
     pacer: Arc<Pacer>,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
-    stopping: CancellationToken,
     blocked_links: Arc<BlockedLinks>,
     suspended_links: SuspendedLinks,
 }
 
 impl Links {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         usage: &Arc<UsageTracker>,
     ) -> Self {
@@ -163,20 +154,15 @@ impl Links {
             .set_link_probe(Box::new(move |stream| probe.report(stream)));
 
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             usage: usage.clone(),
-            catalog: deps.registers.catalog().clone(),
             coordinator: deps.replication.coordinator.clone(),
             browser: deps.replication.operations.browser.clone(),
             counter: deps.replication.operations.counter.clone(),
             link_status: deps.replication.operations.link_status.clone(),
             link_mover: deps.replication.maintenance.links.clone(),
             pacer: deps.replication.operations.pacer.clone(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
-            stopping: deps.stopping.clone(),
             blocked_links,
             suspended_links: SuspendedLinks::default(),
         }
@@ -203,7 +189,7 @@ impl Links {
             return None;
         }
 
-        let queue_record = self.catalog.stream_record(target.generation)?;
+        let queue_record = self.ctx.catalog.stream_record(target.generation)?;
         let queue = Queue::from_value(&queue_record.value)
             .filter(|_| queue_record.state == RecordState::Live)?;
         Some(Link {
@@ -216,7 +202,7 @@ impl Links {
     }
 
     fn topic_links(&self, record: &Record, topic: &Topic) -> Vec<Link> {
-        let subscriptions = self.catalog.forwarding_subscriptions_of(record.generation);
+        let subscriptions = self.ctx.catalog.forwarding_subscriptions_of(record.generation);
         let to_link =
             |(key, sub): &(RecordKey, Arc<Record>)| self.subscription_link(record, topic, key, sub);
         subscriptions.iter().filter_map(to_link).collect()
@@ -232,21 +218,22 @@ impl Links {
             return false;
         }
 
-        let found = self.catalog.subscription_by_generation(Generation(link.reader.0));
+        let found = self.ctx.catalog.subscription_by_generation(Generation(link.reader.0));
         let Some((key, record)) = found else { return true };
         let Some(work) = record.value.work(WorkKind::Link) else { return true };
-        self.access.confirm_approved(work).await && self.confirm_policies(link, key, &record).await
+        self.ctx.access.confirm_approved(work).await
+            && self.confirm_policies(link, key, &record).await
     }
 
     /// Refreshes the record of a dead-letter queue. Returns whether that succeeded and the queue
     /// still allows the source.
     async fn confirm_redrive_policy(&self, source: &str, target: Generation) -> bool {
-        let Some((key, _)) = self.catalog.stream_by_generation(target) else { return false };
-        if self.records.refresh(&[key]).await.is_err() {
+        let Some((key, _)) = self.ctx.catalog.stream_by_generation(target) else { return false };
+        if self.ctx.records.refresh(&[key]).await.is_err() {
             return false;
         }
 
-        let record = self.catalog.stream_record(target);
+        let record = self.ctx.catalog.stream_record(target);
         let queue = record.as_ref().and_then(|it| it.queue());
         queue.is_some_and(|it| it.config.allows_dead_letters_of(source))
     }
@@ -260,11 +247,11 @@ impl Links {
         };
 
         let keys = [key, RecordKey::new(Kind::Queue, target.name.as_str())];
-        if self.records.refresh(&keys).await.is_err() {
+        if self.ctx.records.refresh(&keys).await.is_err() {
             return false;
         }
 
-        let queue = self.catalog.stream_record(target.generation);
+        let queue = self.ctx.catalog.stream_record(target.generation);
         queue.as_ref().and_then(|it| it.queue()).is_none_or(|it| it.config.allows_topic(topic))
     }
 
@@ -314,7 +301,7 @@ impl Links {
         // On an ordered link, a message may be blocked by an older message in its group, so always
         // schedule a follow-up run.
         has_remaining |= links.iter().any(|link| {
-            settings::reader_rules(&self.catalog, record.generation, link.reader).is_ordered()
+            settings::reader_rules(&self.ctx.catalog, record.generation, link.reader).is_ordered()
         });
         if has_remaining {
             self.coordinator.replica().maintenance_queue().push(record.generation);
@@ -328,7 +315,7 @@ impl Links {
         positions: Vec<Position>,
         pace_until: Option<Deadline>,
     ) -> Result<Option<usize>, ReplicaError> {
-        let owner = pace_until.and_then(|_| paced_owner(&self.catalog, &link.source));
+        let owner = pace_until.and_then(|_| paced_owner(&self.ctx.catalog, &link.source));
         let turn = match owner.zip(pace_until) {
             Some((owner, deadline)) => {
                 Some(self.pacer.take_turn(owner, deadline, Pace::WithPause).await?)
@@ -373,7 +360,7 @@ impl Links {
     fn log_persistent_blockages(&self, stream: Generation, blocked: &Blockages) {
         for (key, blockage) in blocked.iter().filter(|(_, it)| it.is_persistent()) {
             if !self.blocked_links.get(stream, *key).is_some_and(|it| it.is_persistent()) {
-                let source = settings::reader_name(&self.catalog, stream, key.reader);
+                let source = settings::reader_name(&self.ctx.catalog, stream, key.reader);
                 let reason = blockage.cause.describe(*key);
                 tracing::warn!(
                     source,
@@ -386,7 +373,7 @@ impl Links {
 
     /// Queues a stream for maintenance after `delay`, plus up to a quarter of that as jitter.
     fn schedule_retry(&self, stream: Generation, delay: Duration) {
-        let jitter = self.rng.duration_below(delay / 4);
+        let jitter = self.ctx.rng.duration_below(delay / 4);
         let queue = self.coordinator.replica().maintenance_queue().clone();
         self.coordinator.replica().spawn().task(Box::pin(async move {
             tokio::time::sleep(delay + jitter).await;
@@ -398,7 +385,7 @@ impl Links {
     /// already be authorized.
     #[boxed]
     pub async fn blocked_links(&self, stream: Generation) -> Vec<BlockedLink> {
-        let record = self.catalog.stream_record(stream).filter(|it| self.has_links(it));
+        let record = self.ctx.catalog.stream_record(stream).filter(|it| self.has_links(it));
         match record.and_then(|it| self.lookup.live_stream(&it)) {
             Some(stream) => self.link_status.blocked_links(&stream).await,
             None => Vec::new(),
@@ -433,7 +420,7 @@ impl Links {
         // Only the dispatcher tracks blockages, so another replica infers one from an old backlog.
         has_limit
             && !self.coordinator.is_dispatcher(&link.source)
-            && oldest_due_ms().is_some_and(|ms| ms + BLOCKED_AGE_MS < self.clock.wall_ms())
+            && oldest_due_ms().is_some_and(|ms| ms + BLOCKED_AGE_MS < self.ctx.clock.wall_ms())
     }
 
     fn blockage(&self, link: &Link) -> Option<Blockage> {
@@ -500,7 +487,7 @@ impl Links {
         let mut result = Ok(());
         let mut stalled_batches = 0;
         for _ in 0..BATCHES_PER_RUN {
-            if stalled_batches == STALLED_BATCHES_MAX || self.stopping.is_cancelled() {
+            if stalled_batches == STALLED_BATCHES_MAX || self.ctx.stopping.is_cancelled() {
                 return result;
             }
 
@@ -569,7 +556,7 @@ impl Links {
     }
 
     fn target_limits(&self, link: &Link) -> TargetLimits {
-        let record = self.catalog.stream_record(link.target.generation);
+        let record = self.ctx.catalog.stream_record(link.target.generation);
         let queue = record.as_ref().and_then(|it| it.queue());
         let config = queue.map(|it| &it.config);
 
@@ -590,8 +577,8 @@ impl Links {
         record: &Record,
     ) -> Vec<(RecordKey, Arc<Record>)> {
         let mut readers = match record.topic() {
-            Some(_) => self.catalog.forwarding_subscriptions_of(record.generation),
-            None => self.catalog.stream_by_generation(record.generation).into_iter().collect(),
+            Some(_) => self.ctx.catalog.forwarding_subscriptions_of(record.generation),
+            None => self.ctx.catalog.stream_by_generation(record.generation).into_iter().collect(),
         };
 
         readers.retain(|(_, reader)| {
@@ -600,7 +587,7 @@ impl Links {
             DeadLetterRoute::target_name(reader).is_some()
                 && record.topic().zip(reader.subscription()).is_none_or(|(topic, subscription)| {
                     let name = key_name(key);
-                    self.access.user_has(subscription.owner, name, topic, Permission::Subscribe)
+                    self.ctx.access.user_has(subscription.owner, name, topic, Permission::Subscribe)
                 })
         });
         readers
@@ -625,7 +612,7 @@ impl Links {
                 .queue()
                 .is_some_and(|queue| queue.config.allows_dead_letters_of(key_name(key)))
         };
-        let Some(route) = DeadLetterRoute::of(&self.catalog, record).filter(is_allowed) else {
+        let Some(route) = DeadLetterRoute::of(&self.ctx.catalog, record).filter(is_allowed) else {
             let cell = self.coordinator.replica().cell(source.generation).await.ok()?;
             let previous = self.blocked_links.get(source.generation, link_key);
             let has_dead_letters = cell.decide(|state| state.counts(reader).dead > 0);
@@ -647,7 +634,7 @@ impl Links {
 
     /// Schedules maintenance for every topic with links, to finish moves that a crash interrupted.
     pub(crate) fn schedule_linked_topics(&self) {
-        for (_, record) in self.catalog.linked_subscriptions() {
+        for (_, record) in self.ctx.catalog.linked_subscriptions() {
             if let Some(subscription) = record.subscription() {
                 self.coordinator.replica().maintenance_queue().push(subscription.topic);
             }
@@ -659,7 +646,7 @@ impl Links {
     pub(crate) fn has_links(&self, record: &Record) -> bool {
         match &record.value {
             Value::Queue(queue) => queue.config.dead_letter_queue.is_some(),
-            Value::Topic(_) => self.catalog.has_forwarding_subscriptions(record.generation),
+            Value::Topic(_) => self.ctx.catalog.has_forwarding_subscriptions(record.generation),
             _ => false,
         }
     }

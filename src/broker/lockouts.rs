@@ -7,22 +7,18 @@ mod work;
 pub use grants::RelatedGrant;
 pub use work::WorkItem;
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::user_record::{NO_PASSWORD, live_user, user_draft, user_key};
 use crate::access::users::Users;
 use crate::access::work::{SUSPENSION_DETAIL, suspend_work};
 use crate::objects::lookup::Lookup;
-use crate::records::Records;
-use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, Page};
+use crate::{BrokerError, BrokerResult, Caller, Outcome, Page};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::Clock;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits::{PAGE_SIZE_DEFAULT, PROPOSAL_TIMEOUT};
 use tertulia_base::names::UserName;
-use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::record::{Record, User};
-use tertulia_security::Keys;
 
 /// The result of a lockout, with the first page of each list.
 pub struct Lockout {
@@ -39,34 +35,14 @@ struct Account {
 /// Locks out users, lists their background work and grants, and resumes that work. Every operation
 /// requires an administrator, because a thief may still hold one of the user's credentials.
 pub struct Lockouts {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     users: Arc<Users>,
     lookup: Arc<Lookup>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
-    keys: Arc<Keys>,
-    clock: Arc<dyn Clock>,
 }
 
 impl Lockouts {
-    pub(crate) fn new(
-        deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
-        users: &Arc<Users>,
-        lookup: &Arc<Lookup>,
-    ) -> Self {
-        Self {
-            records: records.clone(),
-            access: access.clone(),
-            users: users.clone(),
-            lookup: lookup.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
-            keys: deps.keys.clone(),
-            clock: deps.clock.clone(),
-        }
+    pub(crate) fn new(ctx: &Context, users: &Arc<Users>, lookup: &Arc<Lookup>) -> Self {
+        Self { ctx: ctx.clone(), users: users.clone(), lookup: lookup.clone() }
     }
 
     /// Disables a user, revokes its password, sessions and API keys, and suspends its background
@@ -83,7 +59,7 @@ impl Lockouts {
         }
 
         let draft = |latest: &Record, user: &User| {
-            self.access.require_admin(caller)?;
+            self.ctx.access.require_admin(caller)?;
             BrokerResult::Ok(user_draft(latest.generation, self.locked_out(user.clone())))
         };
         let key = user_key(&account.name);
@@ -110,28 +86,28 @@ impl Lockouts {
         user.sessions_epoch += 1;
         user.exempt_session = None;
         user.keys_epoch += 1;
-        user.updated_ms = self.clock.wall_ms();
+        user.updated_ms = self.ctx.clock.wall_ms();
         suspend_work(&mut user);
         user
     }
 
     async fn resolve_account(&self, caller: &Caller, username: &str) -> BrokerResult<Account> {
-        self.access.confirm_admin(caller).await?;
-        let (name, record) = self.access.resolve_user(caller, username, None).await?;
+        self.ctx.access.confirm_admin(caller).await?;
+        let (name, record) = self.ctx.access.resolve_user(caller, username, None).await?;
         let (_, user) = live_user(Some(&record))?;
         Ok(Account { id: user.id, name })
     }
 
     /// Ensures that a list includes what was created through other nodes before its first page.
     async fn prepare_list(&self, cursor: Option<&str>) -> BrokerResult<()> {
-        if cursor.is_none() || !self.registers.is_fresh() {
+        if cursor.is_none() || !self.ctx.registers.is_fresh() {
             self.sync_catalog(Outcome::NotStored).await?;
         }
         Ok(())
     }
 
     async fn sync_catalog(&self, outcome: Outcome) -> BrokerResult<()> {
-        let is_synced = self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await;
+        let is_synced = self.ctx.registers.wait_for_sync(PROPOSAL_TIMEOUT).await;
         is_synced.then_some(()).ok_or(BrokerError::NotEnoughReplicas { outcome })
     }
 }

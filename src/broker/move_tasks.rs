@@ -5,29 +5,25 @@ mod runner;
 #[cfg(test)]
 mod tests;
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::links::DeadLetterRoute;
 use crate::messages::moves::Moves;
 use crate::messages::replica_errors::ErrorTranslator;
 use crate::messages::sources::{Source, Sources};
 use crate::object::Object as _;
 use crate::objects::lookup::Lookup;
-use crate::records::{Records, Step};
+use crate::records::Step;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::MoveTaskId;
-use tertulia_base::memory::Memory;
-use tertulia_base::tasks::TaskRunner;
-use tertulia_metadata::{Catalog, Draft, Registers};
+use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
     Kind, MoveTask, MoveTaskInit, MoveTaskState, Permission, Queue, Record, RecordKey, RecordState,
     Target, Value, WorkKind,
 };
 use tertulia_replication::operations::admin::browse::Browser;
 use tertulia_replication::operations::admin::stats::MessageCounter;
-use tokio_util::sync::CancellationToken;
 
 /// The number of tasks that a queue retains, including a running one.
 pub const HISTORY_MAX: usize = 10;
@@ -36,48 +32,31 @@ pub const RATE_MAX: u32 = 100_000;
 
 /// Manages move tasks, and runs those of the queues that this node dispatches.
 pub struct MoveTasks {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     errors: ErrorTranslator,
     sources: Arc<Sources>,
     moves: Arc<Moves>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
     browser: Arc<Browser>,
     counter: Arc<MessageCounter>,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
-    memory: Memory,
-    tasks: Arc<TaskRunner>,
-    stopping: CancellationToken,
 }
 
 impl MoveTasks {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         sources: &Arc<Sources>,
         moves: &Arc<Moves>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
-            errors: ErrorTranslator::new(records),
+            errors: ErrorTranslator::new(&ctx.records),
             sources: sources.clone(),
             moves: moves.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
             browser: deps.replication.operations.browser.clone(),
             counter: deps.replication.operations.counter.clone(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
-            memory: deps.memory.clone(),
-            tasks: deps.tasks.clone(),
-            stopping: deps.stopping.clone(),
         }
     }
 
@@ -111,11 +90,11 @@ impl MoveTasks {
         let counted = self.counter.stats(&source.stream, source.reader).await;
         let stats = self.errors.translate_result(&source.address, counted).await?.stats;
         let task = MoveTaskInit {
-            id: MoveTaskId::random(&*self.rng),
+            id: MoveTaskId::random(&*self.ctx.rng),
             to: target,
             messages_per_second: messages_per_second.map(|rate| rate.clamp(1, RATE_MAX)),
             creator,
-            started_ms: self.clock.wall_ms(),
+            started_ms: self.ctx.clock.wall_ms(),
             state: MoveTaskState::Running,
             total: stats.depth.total(),
             moved: 0,
@@ -141,7 +120,7 @@ impl MoveTasks {
         queue: &mut Queue,
         task: &MoveTask,
     ) -> BrokerResult<()> {
-        self.access.require(caller, name, &*queue, Permission::Manage)?;
+        self.ctx.access.require(caller, name, &*queue, Permission::Manage)?;
 
         // An earlier attempt of this update may have succeeded, which leaves nothing to do.
         let tasks = &mut queue.move_tasks;
@@ -154,7 +133,7 @@ impl MoveTasks {
 
         tasks.recent.insert(0, task.clone());
         tasks.recent.truncate(HISTORY_MAX);
-        queue.move_task_approval = self.access.approve(caller, None)?;
+        queue.move_task_approval = self.ctx.access.approve(caller, None)?;
         Ok(())
     }
 
@@ -171,12 +150,12 @@ impl MoveTasks {
         self.sources.resolve_source(caller, Source::Queue(queue), Permission::Manage).await?;
 
         // The task may have been started through another node, so fetch the latest record.
-        self.records.confirm(&Queue::key(queue)?).await?;
+        self.ctx.records.confirm(&Queue::key(queue)?).await?;
         let entry = self.lookup.get_object::<Queue>(caller, queue).await?;
-        self.access.require(caller, queue, &entry.value, Permission::Manage)?;
+        self.ctx.access.require(caller, queue, &entry.value, Permission::Manage)?;
 
         let mut tasks = entry.value.move_tasks.recent;
-        if self.access.has_suspended(&entry.record, WorkKind::MoveTask)
+        if self.ctx.access.has_suspended(&entry.record, WorkKind::MoveTask)
             && let Some(task) = tasks.first_mut()
         {
             task.state = MoveTaskState::Suspended;
@@ -201,7 +180,7 @@ impl MoveTasks {
         let id = MoveTaskId::parse(id).ok_or(BrokerError::MoveTaskNotFound)?;
 
         let cancel = |value: &mut Queue| {
-            self.access.require(caller, queue, &*value, Permission::Manage)?;
+            self.ctx.access.require(caller, queue, &*value, Permission::Manage)?;
             let task = find_task(value, id)?;
             if task.state == MoveTaskState::Running {
                 task.state = MoveTaskState::Canceled;
@@ -213,7 +192,7 @@ impl MoveTasks {
         let mut value = self.update_move_tasks(&key, cancel).await?;
         caller.audit("cancel_move_task", "queue", queue, "");
 
-        self.records.wait_until_propagated(&key).await?;
+        self.ctx.records.wait_until_propagated(&key).await?;
         Ok(redact(caller, find_task(&mut value, id)?.clone()))
     }
 
@@ -226,15 +205,15 @@ impl MoveTasks {
         let owner = self.moves.resolve_move_source(caller, queue).await?.owner;
 
         let is_target = || {
-            let queues = self.catalog.queues_of(owner).into_iter().map(|it| it.1);
-            let subscriptions = self.catalog.subscriptions_owned_by(owner);
+            let queues = self.ctx.catalog.queues_of(owner).into_iter().map(|it| it.1);
+            let subscriptions = self.ctx.catalog.subscriptions_owned_by(owner);
             let mut sources = queues.chain(subscriptions.into_iter().map(|it| it.1));
             sources.any(|record| DeadLetterRoute::target_name(&record) == Some(queue))
         };
 
         // The setting may have been changed through another node, so sync before answering no.
         let timeout = tertulia_base::limits::PROPOSAL_TIMEOUT;
-        Ok(is_target() || (self.registers.wait_for_sync(timeout).await && is_target()))
+        Ok(is_target() || (self.ctx.registers.wait_for_sync(timeout).await && is_target()))
     }
 
     /// Applies `change` to the tasks of a queue, and returns the queue. Neither its etag nor its
@@ -244,7 +223,7 @@ impl MoveTasks {
         key: &RecordKey,
         change: impl Fn(&mut Queue) -> BrokerResult<()> + Send + Sync,
     ) -> BrokerResult<Queue> {
-        let record = self.records.update(key, |latest| change_tasks(latest, &change)).await?;
+        let record = self.ctx.records.update(key, |latest| change_tasks(latest, &change)).await?;
         record.queue().cloned().ok_or(BrokerError::QueueNotFound)
     }
 }

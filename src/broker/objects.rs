@@ -22,13 +22,13 @@ pub mod subscriptions;
 pub mod tags;
 pub mod topics;
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::owners::count_rejection;
 use crate::access::user_record::{parse_user_name, user_key};
 use crate::cursors::{Paginator, page_limit};
 use crate::effects::Savepoint;
 use crate::object::{Object, key_name, record_name, require_live, to_entry};
-use crate::records::{Records, Step};
+use crate::records::Step;
 use crate::{
     BrokerDeps, BrokerError, BrokerResult, Caller, Difference, Entry, FieldViolation, Page, etag,
 };
@@ -37,13 +37,11 @@ use idle::IdleExpiry;
 use lifecycle::SubscriptionLifecycle;
 use lookup::Lookup;
 use std::sync::Arc;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::UserId;
-use tertulia_metadata::{Catalog, Draft};
+use tertulia_metadata::Draft;
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState};
 use tertulia_replication::operations::admin::stats::MessageCounter;
 use tertulia_replication::quorum::coordinator::Coordinator;
-use tertulia_security::Keys;
 
 /// The parts of a declaration that queues and topics have in common.
 struct Declaration<'a> {
@@ -66,43 +64,32 @@ impl Declaration<'_> {
 
 /// Creates, lists and updates queues and topics.
 pub struct Objects {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     lifecycle: Arc<SubscriptionLifecycle>,
     deletions: Arc<Deletions>,
     idle: Arc<IdleExpiry>,
-    catalog: Arc<Catalog>,
     coordinator: Arc<Coordinator>,
     counter: Arc<MessageCounter>,
-    keys: Arc<Keys>,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
 }
 
 impl Objects {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         lifecycle: &Arc<SubscriptionLifecycle>,
         deletions: &Arc<Deletions>,
         idle: &Arc<IdleExpiry>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             lifecycle: lifecycle.clone(),
             deletions: deletions.clone(),
             idle: idle.clone(),
-            catalog: deps.registers.catalog().clone(),
             coordinator: deps.replication.coordinator.clone(),
             counter: deps.replication.operations.counter.clone(),
-            keys: deps.keys.clone(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
         }
     }
 
@@ -124,16 +111,16 @@ impl Objects {
             self.declare_step(caller, &declaration, &compare, &draft, latest)
         };
         let savepoint = Savepoint::now();
-        let guard = if self.access.has_queue_quota(caller.user) {
-            Some(self.access.lock_creations(caller).await)
+        let guard = if self.ctx.access.has_queue_quota(caller.user) {
+            Some(self.ctx.access.lock_creations(caller).await)
         } else {
             None
         };
-        let result = self.records.declare(caller, key, &related, rule).await;
+        let result = self.ctx.records.declare(caller, key, &related, rule).await;
         drop(guard);
         let (is_created, record) = result.inspect_err(count_rejection)?;
 
-        if is_created && self.catalog.user_by_id(caller.user).is_none() {
+        if is_created && self.ctx.catalog.user_by_id(caller.user).is_none() {
             // The owner was deleted concurrently, and that deletion missed the new object, so
             // delete it here.
             self.deletions.delete_owned_object::<T>(key, &record).await?;
@@ -163,7 +150,7 @@ impl Objects {
         let name = key_name(key);
 
         if latest.is_none_or(|latest| latest.state == RecordState::Free) {
-            self.access.check_creation::<T>(caller, name, owner)?;
+            self.ctx.access.check_creation::<T>(caller, name, owner)?;
             let draft = draft(latest)?;
             let event = if T::KIND == Kind::Topic { "create_topic" } else { "create_queue" };
             caller.audit(event, T::KIND_NAME, &record_name(key), settings);
@@ -175,7 +162,7 @@ impl Objects {
         // reported as existing.
         let (latest, object) = require_live::<T>(latest)
             .map_err(|_| BrokerError::AlreadyExists { kind: T::KIND_NAME })?;
-        self.access.check_declaration(caller, name, object, owner)?;
+        self.ctx.access.check_declaration(caller, name, object, owner)?;
 
         match compare(object)? {
             differences if differences.is_empty() => Ok(Step::Keep(Arc::clone(latest))),
@@ -193,7 +180,7 @@ impl Objects {
         record: &Record,
         savepoint: Savepoint,
     ) -> BrokerResult<()> {
-        let Err(error) = self.access.check_reservation(caller.user, T::KIND, name) else {
+        let Err(error) = self.ctx.access.check_reservation(caller.user, T::KIND, name) else {
             return Ok(());
         };
 
@@ -233,7 +220,7 @@ impl Objects {
         let parts: [&[u8]; 4] =
             [list_name.as_bytes(), &[u8::from(owner.is_some())], &filter, prefix.as_bytes()];
         let paginator = Paginator::new(&parts);
-        let after = paginator.decode_cursor(&self.keys, cursor)?;
+        let after = paginator.decode_cursor(&self.ctx.keys, cursor)?;
 
         let entries = match owner_id {
             None => self.list_visible_objects::<T>(caller, prefix, after.as_deref(), limit + 1),
@@ -243,7 +230,7 @@ impl Objects {
             Some(None) => Vec::new(),
         };
         let sort_key = |entry: &Entry<T>| entry.name.clone().into_bytes();
-        Ok(paginator.page(&self.keys, entries, limit, sort_key))
+        Ok(paginator.page(&self.ctx.keys, entries, limit, sort_key))
     }
 
     fn resolve_owner(&self, caller: &Caller, owner: &str) -> BrokerResult<Option<UserId>> {
@@ -261,7 +248,7 @@ impl Objects {
             other => other,
         })?;
 
-        Ok(self.catalog.user(&name).and_then(|record| record.user().map(|user| user.id)))
+        Ok(self.ctx.catalog.user(&name).and_then(|record| record.user().map(|user| user.id)))
     }
 
     fn list_visible_objects<T: Object>(
@@ -271,11 +258,11 @@ impl Objects {
         after: Option<&[u8]>,
         limit: usize,
     ) -> Vec<Entry<T>> {
-        let has_permission = self.access.access_filter::<T>(caller);
+        let has_permission = self.ctx.access.access_filter::<T>(caller);
         let is_visible = |key: &RecordKey, record: &Record| {
             T::from_value(&record.value).is_some_and(|object| has_permission(key_name(key), object))
         };
-        let records = self.catalog.page(T::KIND, prefix.as_bytes(), after, limit, &is_visible);
+        let records = self.ctx.catalog.page(T::KIND, prefix.as_bytes(), after, limit, &is_visible);
         records.into_iter().filter_map(|(key, record)| to_entry(&key, record).ok()).collect()
     }
 
@@ -292,9 +279,9 @@ impl Objects {
                 && after.is_none_or(|after| key.name.as_slice() > after)
         };
         let owned =
-            T::owned_by(&self.catalog, owner).into_iter().filter(|(key, _)| is_in_range(key));
+            T::owned_by(&self.ctx.catalog, owner).into_iter().filter(|(key, _)| is_in_range(key));
         let entries = owned.filter_map(|(key, record)| to_entry::<T>(&key, record).ok());
-        let has_permission = self.access.access_filter::<T>(caller);
+        let has_permission = self.ctx.access.access_filter::<T>(caller);
         entries.filter(|entry| has_permission(&entry.name, &entry.value)).take(limit).collect()
     }
 }

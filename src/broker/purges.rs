@@ -11,7 +11,7 @@
 
 mod runner;
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::messages::moves::UNKNOWN_OUTCOME;
 use crate::messages::replica_errors::ErrorTranslator;
 use crate::messages::saturating_i64;
@@ -19,13 +19,12 @@ use crate::messages::sources::{Source, SourceInfo, Sources};
 use crate::object::{covered_key, require_live};
 use crate::objects::deletions::Deletions;
 use crate::objects::lookup::Lookup;
-use crate::records::{Records, Step};
+use crate::records::Step;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::Generation;
-use tertulia_base::tasks::TaskRunner;
-use tertulia_metadata::{Catalog, Draft};
+use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
     Kind, Permission, Queue, Record, RecordKey, RecordState, Topic, UnfinishedPurge, Value,
 };
@@ -44,36 +43,29 @@ pub struct PurgeReport {
 
 /// Starts purges, and finishes those of the queues and topics that this node dispatches.
 pub struct Purges {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     deletions: Arc<Deletions>,
     sources: Arc<Sources>,
     errors: ErrorTranslator,
-    catalog: Arc<Catalog>,
     purger: Arc<Purger>,
-    tasks: Arc<TaskRunner>,
 }
 
 impl Purges {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         deletions: &Arc<Deletions>,
         sources: &Arc<Sources>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             deletions: deletions.clone(),
             sources: sources.clone(),
-            errors: ErrorTranslator::new(records),
-            catalog: deps.registers.catalog().clone(),
+            errors: ErrorTranslator::new(&ctx.records),
             purger: deps.replication.operations.purger.clone(),
-            tasks: deps.tasks.clone(),
         }
     }
 
@@ -91,7 +83,7 @@ impl Purges {
         let boundary = record.purges();
         let write_time = started.elapsed();
 
-        self.records.wait_until_propagated(&key).await?;
+        self.ctx.records.wait_until_propagated(&key).await?;
         let mut info = self.resolve_in(caller, source, record.generation).await?;
         info.stream.deadline = deadline;
 
@@ -161,10 +153,10 @@ impl Purges {
     ) -> BrokerResult<Arc<Record>> {
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, queue) = require_live::<Queue>(latest)?;
-            self.access.require(caller, name, queue, Permission::Manage)?;
+            self.ctx.access.require(caller, name, queue, Permission::Manage)?;
             Ok(write(latest, Value::Queue(Queue { purges: queue.purges + 1, ..queue.clone() })))
         };
-        self.records.update(key, rule).await
+        self.ctx.records.update(key, rule).await
     }
 
     async fn count_topic_purge(
@@ -177,7 +169,7 @@ impl Purges {
             let (latest, topic) = require_live::<Topic>(latest)?;
             Ok(write(latest, Value::Topic(Topic { purges: topic.purges + 1, ..topic.clone() })))
         };
-        self.records.update(key, rule).await
+        self.ctx.records.update(key, rule).await
     }
 
     /// Stores the boundary of a purge, which obliges the dispatcher to finish it.
@@ -197,7 +189,7 @@ impl Purges {
         };
 
         // Whatever went wrong, some of the messages may be gone already.
-        self.records.update(&source.record_key(), rule).await.map_err(|_| UNKNOWN_OUTCOME)?;
+        self.ctx.records.update(&source.record_key(), rule).await.map_err(|_| UNKNOWN_OUTCOME)?;
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ mod timetable;
 
 pub use change::{ScheduleChange, ScheduledMessage};
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::owners::count_rejection;
 use crate::access::work::AWAITS_REVIEW;
 use crate::links::Links;
@@ -20,20 +20,18 @@ use crate::messages::send::{
 };
 use crate::object::{Object, key_name};
 use crate::objects::lookup::Lookup;
-use crate::records::{Records, Step, free_draft};
+use crate::records::{Step, free_draft};
 use crate::usage::UsageTracker;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Entry, FieldViolation, check_if_match};
 use std::slice::from_ref;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::{
     SCHEDULE_MESSAGE_BYTES_MAX, SCHEDULES_PER_STREAM_MAX, SCHEDULES_PER_USER_MAX,
 };
 use tertulia_base::names::ScheduleName;
-use tertulia_base::tasks::TaskRunner;
-use tertulia_metadata::{Catalog, Draft};
+use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
     DeletionState, Kind, Permission, Queue, Record, RecordKey, RecordState, Schedule, ScheduleInit,
     Topic, Value,
@@ -120,45 +118,34 @@ impl Parent {
 
 /// Manages schedules, and sends the ticks of those whose queue or topic this node dispatches.
 pub struct Schedules {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     usage: Arc<UsageTracker>,
     links: Arc<Links>,
     errors: ErrorTranslator,
     producer: Arc<Producer>,
-    catalog: Arc<Catalog>,
     sends: Arc<Sends>,
     outcomes: Arc<LastOutcomes>,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
-    tasks: Arc<TaskRunner>,
 }
 
 impl Schedules {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         usage: &Arc<UsageTracker>,
         links: &Arc<Links>,
         producer: &Arc<Producer>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             usage: usage.clone(),
             links: links.clone(),
-            errors: ErrorTranslator::new(records),
+            errors: ErrorTranslator::new(&ctx.records),
             producer: producer.clone(),
-            catalog: deps.registers.catalog().clone(),
             sends: deps.replication.operations.sends.clone(),
             outcomes: deps.replication.operations.last_outcomes.clone(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
-            tasks: deps.tasks.clone(),
         }
     }
 
@@ -183,8 +170,8 @@ impl Schedules {
         let rule =
             |latest: Option<&Arc<Record>>| self.declare_step(caller, &parent, change, latest);
         let related = [RecordKey::name_policy()];
-        let guard = self.access.lock_creations(caller).await;
-        let result = self.records.declare(caller, &key, &related, rule).await;
+        let guard = self.ctx.access.lock_creations(caller).await;
+        let result = self.ctx.records.declare(caller, &key, &related, rule).await;
         drop(guard);
         let (is_created, record) = result.inspect_err(count_rejection)?;
 
@@ -202,7 +189,7 @@ impl Schedules {
     ) -> BrokerResult<Step> {
         let existing = live_schedule(latest);
         if !existing.as_ref().is_ok_and(|(_, it)| it.sender == caller.user) {
-            self.access.check_attachment(caller, parent.key.kind, key_name(&parent.key))?;
+            self.ctx.access.check_attachment(caller, parent.key.kind, key_name(&parent.key))?;
         }
 
         let Ok((latest, schedule)) = existing else {
@@ -234,7 +221,7 @@ impl Schedules {
     ) -> BrokerResult<ScheduleInfo> {
         let parent = self.resolve_parent(caller, parent, false).await?;
         let key = parent.schedule_key(name)?;
-        let record = self.records.find(&key, BrokerError::ScheduleNotFound).await?;
+        let record = self.ctx.records.find(&key, BrokerError::ScheduleNotFound).await?;
         let info = self.describe_schedule(caller, &parent, name, record)?;
         Ok(self.with_last_outcome(info).await)
     }
@@ -254,7 +241,7 @@ impl Schedules {
             let info = self.describe_schedule(caller, &parent, schedule_name(&key), record)?;
             Ok(ScheduleInfo { message: None, ..info })
         };
-        let schedules = self.catalog.schedules_of(parent.target.stream.generation);
+        let schedules = self.ctx.catalog.schedules_of(parent.target.stream.generation);
         let mut infos = schedules.into_iter().map(describe).collect::<BrokerResult<Vec<_>>>()?;
         self.add_last_outcomes(&mut infos).await;
         Ok(infos)
@@ -276,7 +263,7 @@ impl Schedules {
     ) -> BrokerResult<SendStatus> {
         let mut parent = self.resolve_parent(caller, parent, true).await?;
         let key = parent.schedule_key(name)?;
-        let record = self.records.find(&key, BrokerError::ScheduleNotFound).await?;
+        let record = self.ctx.records.find(&key, BrokerError::ScheduleNotFound).await?;
         let (_, schedule) = live_schedule(Some(&record))?;
 
         self.check_sender_is_active(schedule).await?;
@@ -304,14 +291,14 @@ impl Schedules {
     /// Fails if a schedule awaits review or its sender is disabled.
     async fn check_sender_is_active(&self, schedule: &Schedule) -> BrokerResult<()> {
         let work = schedule.work();
-        self.access.refresh_user(work.user).await?;
-        if self.access.is_suspended(work) {
+        self.ctx.access.refresh_user(work.user).await?;
+        if self.ctx.access.is_suspended(work) {
             let message = format!("the schedule is suspended, because {AWAITS_REVIEW}");
             return Err(BrokerError::invalid("path.schedule", "conflict", message));
         }
 
         // Disabling a user stops its work without suspending it, so that needs its own check.
-        let sender = self.catalog.user_by_id(work.user);
+        let sender = self.ctx.catalog.user_by_id(work.user);
         if sender.is_some_and(|(_, record)| record.user().is_some_and(|user| user.disabled)) {
             let message = "the schedule's sender is disabled; ask an administrator to review it";
             return Err(BrokerError::invalid("path.schedule", "conflict", message));
@@ -339,17 +326,18 @@ impl Schedules {
         let key = parent.schedule_key(name)?;
 
         // A new sender may inherit a suspension, so fetch any that this node has missed.
-        if let Some(sender) = self.catalog.live(&key).and_then(|it| Some(it.schedule()?.sender)) {
-            self.access.refresh_user(sender).await?;
+        if let Some(sender) = self.ctx.catalog.live(&key).and_then(|it| Some(it.schedule()?.sender))
+        {
+            self.ctx.access.refresh_user(sender).await?;
         }
 
         let rule = |latest: Option<&Arc<Record>>| {
             self.update_step(caller, &parent, change, if_match, latest)
         };
-        let guard = self.access.lock_creations(caller).await;
-        let record = self.records.update_audited(caller, &key, &[], rule).await?;
+        let guard = self.ctx.access.lock_creations(caller).await;
+        let record = self.ctx.records.update_audited(caller, &key, &[], rule).await?;
         drop(guard);
-        self.records.wait_until_propagated(&key).await?;
+        self.ctx.records.wait_until_propagated(&key).await?;
 
         let info = self.describe_schedule(caller, &parent, name, record)?;
         Ok(self.with_last_outcome(info).await)
@@ -368,7 +356,7 @@ impl Schedules {
         check_if_match(if_match, latest)?;
         let mut next = current.clone();
         let generation = latest.generation;
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
 
         // A new timing applies from now on, so that it does not catch up on earlier ticks.
         next.timing = change.update(&current.timing)?;
@@ -376,7 +364,7 @@ impl Schedules {
             next.active_since_ms = now_ms;
         }
 
-        let approval = self.access.approve(caller, Some(current.work()))?;
+        let approval = self.ctx.access.approve(caller, Some(current.work()))?;
         if change.redefines() && current.sender != caller.user {
             self.check_new_sender(caller, parent)?;
             next.sender = caller.user;
@@ -388,7 +376,7 @@ impl Schedules {
             && parent.decrypt(latest).as_ref() != Ok(message)
         {
             parent.check_message(message)?;
-            next.message = message.encrypt(&parent.target.stream.key, generation, &*self.rng);
+            next.message = message.encrypt(&parent.target.stream.key, generation, &*self.ctx.rng);
         }
 
         if next == *current {
@@ -418,7 +406,7 @@ impl Schedules {
             let (latest, _) = live_schedule(latest)?;
             check_if_match(if_match, latest).map(|()| Step::Write(free_draft(latest)))
         };
-        let result = self.records.update(&key, rule).await;
+        let result = self.ctx.records.update(&key, rule).await;
         if result.is_ok() {
             parent.audit(caller, "delete_schedule", "");
         }
@@ -426,7 +414,7 @@ impl Schedules {
         // An earlier request may have deleted the schedule without reaching its dispatcher, so
         // also wait if it is already gone.
         if matches!(result, Ok(_) | Err(BrokerError::ScheduleNotFound)) {
-            self.records.wait_until_propagated(&key).await?;
+            self.ctx.records.wait_until_propagated(&key).await?;
         }
         result.map(drop)
     }
@@ -447,13 +435,13 @@ impl Schedules {
             let parent = self.local_parent(&key)?;
             self.require_on_parent(caller, &parent, must_send).map(|()| parent)
         };
-        self.records.look_up(from_ref(&key), check).await
+        self.ctx.records.look_up(from_ref(&key), check).await
     }
 
     fn local_parent(&self, key: &RecordKey) -> BrokerResult<Parent> {
         let not_found =
             || if key.kind == Kind::Topic { Topic::NOT_FOUND } else { Queue::NOT_FOUND };
-        let record = self.catalog.live(key).ok_or_else(not_found)?;
+        let record = self.ctx.catalog.live(key).ok_or_else(not_found)?;
 
         let name = key_name(key);
         let target = match &record.value {
@@ -476,8 +464,8 @@ impl Schedules {
     ) -> BrokerResult<()> {
         let name = key_name(&parent.key);
         let require = |permission| match &parent.record.value {
-            Value::Queue(queue) => self.access.require(caller, name, queue, permission),
-            Value::Topic(topic) => self.access.require(caller, name, topic, permission),
+            Value::Queue(queue) => self.ctx.access.require(caller, name, queue, permission),
+            Value::Topic(topic) => self.ctx.access.require(caller, name, topic, permission),
             _ => Err(BrokerError::Internal),
         };
         require(Permission::Manage)?;
@@ -488,8 +476,8 @@ impl Schedules {
     fn may_be_sender(&self, user: UserId, parent: &Parent) -> bool {
         let name = key_name(&parent.key);
         let has = |permission| match &parent.record.value {
-            Value::Queue(queue) => self.access.user_has(user, name, queue, permission),
-            Value::Topic(topic) => self.access.user_has(user, name, topic, permission),
+            Value::Queue(queue) => self.ctx.access.user_has(user, name, queue, permission),
+            Value::Topic(topic) => self.ctx.access.user_has(user, name, topic, permission),
             _ => false,
         };
         has(Permission::Manage) && has(send_permission(parent))
@@ -504,11 +492,11 @@ impl Schedules {
             return Err(BrokerError::TokenNotAllowed { action });
         }
 
-        if self.catalog.count_schedules_sent_by(caller.user) >= SCHEDULES_PER_USER_MAX {
+        if self.ctx.catalog.count_schedules_sent_by(caller.user) >= SCHEDULES_PER_USER_MAX {
             let resource = "schedules per user";
             return Err(BrokerError::QuotaExceeded { resource, limit: SCHEDULES_PER_USER_MAX });
         }
-        self.access.check_queue_quota(caller.user, 1)
+        self.ctx.access.check_queue_quota(caller.user, 1)
     }
 
     fn new_schedule_draft(
@@ -517,14 +505,14 @@ impl Schedules {
         parent: &Parent,
         change: &ScheduleChange,
     ) -> BrokerResult<Draft> {
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         let (timing, message) = change.create()?;
         parent.check_message(message)?;
 
         if parent.is_draining() {
             return Err(BrokerError::Draining);
         }
-        if self.catalog.schedules_of(parent.target.stream.generation).len()
+        if self.ctx.catalog.schedules_of(parent.target.stream.generation).len()
             >= SCHEDULES_PER_STREAM_MAX
         {
             let resource = "schedules per queue or topic";
@@ -532,9 +520,9 @@ impl Schedules {
         }
         self.check_new_sender(caller, parent)?;
 
-        let generation = Generation::random(&*self.rng);
+        let generation = Generation::random(&*self.ctx.rng);
         let schedule = Schedule {
-            approval: self.access.approve(caller, None)?,
+            approval: self.ctx.access.approve(caller, None)?,
             ..ScheduleInit {
                 parent: parent.key.clone(),
                 stream: parent.target.stream.generation,
@@ -542,7 +530,7 @@ impl Schedules {
                 sender_name: caller.name.to_string(),
                 timing,
                 active_since_ms: now_ms,
-                message: message.encrypt(&parent.target.stream.key, generation, &*self.rng),
+                message: message.encrypt(&parent.target.stream.key, generation, &*self.ctx.rng),
                 created_ms: now_ms,
                 updated_ms: now_ms,
             }
@@ -558,7 +546,7 @@ impl Schedules {
         schedule: &Schedule,
         message: &ScheduledMessage,
     ) -> Option<String> {
-        if self.access.is_suspended(schedule.work()) {
+        if self.ctx.access.is_suspended(schedule.work()) {
             return Some(AWAITS_REVIEW.to_owned());
         }
 
@@ -593,7 +581,7 @@ impl Schedules {
         Ok(ScheduleInfo {
             suspension: self.schedule_suspension(parent, &value, &message),
             message: self.require_on_parent(caller, parent, true).is_ok().then_some(message),
-            next_ms: timetable.and_then(|it| it.next(self.clock.wall_ms())),
+            next_ms: timetable.and_then(|it| it.next(self.ctx.clock.wall_ms())),
             last_outcome: LastOutcome::NOT_RUN,
             entry: Entry { name: name.to_owned(), record, value },
         })

@@ -12,7 +12,7 @@ mod listing;
 pub use history::Level;
 pub use listing::{ResourceKind, ResourceStats, StatsPage, StatsQuery, StatsSort};
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::cluster::{ClusterControl, ClusterState};
 use crate::messages::stats::{MessageStats, age_seconds};
 use crate::objects::Objects;
@@ -26,21 +26,18 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_base::env::{Clock, blocking};
+use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, UserId};
 use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_base::shares::{FairPermit, FairPool, HolderLocks};
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
-use tertulia_metadata::Catalog;
 use tertulia_replication::operations::admin::cluster_stats::{
     ClusterStats, ReaderStats, STATS_TASK,
 };
 use tertulia_replication::operations::send::Sends;
 use tertulia_replication::quorum::coordinator::Coordinator;
-use tertulia_security::Keys;
 use tokio::sync::{OnceCell, Semaphore, watch};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 /// The interval between history samples, in seconds. Members are polled at least this often.
 pub const STEP_SECONDS: u64 = 10;
@@ -143,19 +140,15 @@ impl PeerStats {
 
 /// Collects stats from all members and serves queries on them.
 pub struct StatsCollector {
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     objects: Arc<Objects>,
     subscriptions: Arc<Subscriptions>,
     message_stats: Arc<MessageStats>,
     cluster: Arc<ClusterControl>,
-    catalog: Arc<Catalog>,
     coordinator: Arc<Coordinator>,
     sends: Arc<Sends>,
     cluster_stats: Arc<ClusterStats>,
-    keys: Arc<Keys>,
-    clock: Arc<dyn Clock>,
-    stopping: CancellationToken,
     started: Instant,
     peer_stats: Mutex<PeerStats>,
     /// Whether a client has queried the stats since the last round.
@@ -197,8 +190,8 @@ impl Task for Polling {
 
 impl StatsCollector {
     pub(super) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         objects: &Arc<Objects>,
         subscriptions: &Arc<Subscriptions>,
@@ -206,19 +199,15 @@ impl StatsCollector {
         cluster: &Arc<ClusterControl>,
     ) -> Self {
         Self {
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             objects: objects.clone(),
             subscriptions: subscriptions.clone(),
             message_stats: message_stats.clone(),
             cluster: cluster.clone(),
-            catalog: deps.registers.catalog().clone(),
             coordinator: deps.replication.coordinator.clone(),
             sends: deps.replication.operations.sends.clone(),
             cluster_stats: deps.replication.operations.cluster_stats.clone(),
-            keys: deps.keys.clone(),
-            clock: deps.clock.clone(),
-            stopping: deps.stopping.clone(),
             started: Instant::now(),
             peer_stats: Mutex::default(),
             has_recent_query: AtomicBool::new(false),
@@ -277,9 +266,9 @@ impl StatsCollector {
         let backlogged = backlogs::backlogged(&stats.history);
         drop(stats);
 
-        let sources = backlogs::link_sources(&self.catalog, backlogged);
+        let sources = backlogs::link_sources(&self.ctx.catalog, backlogged);
         self.sends.suspend_send_ids(sources);
-        self.access.report_suspended_work();
+        self.ctx.access.report_suspended_work();
     }
 
     /// Returns one sample per completed step, oldest first, covering the last hour or the node's
@@ -317,7 +306,7 @@ impl StatsCollector {
 
     /// Returns one sample per completed step for the given series, or for all if `None`.
     fn build_samples(&self, generations: Option<&[Generation]>) -> Vec<Sample> {
-        let started_ms = self.clock.wall_ms().saturating_sub(self.uptime_ms());
+        let started_ms = self.ctx.clock.wall_ms().saturating_sub(self.uptime_ms());
 
         let stats = self.lock_stats();
         let last_step = stats.round_ms / STEP_MS;
@@ -405,17 +394,18 @@ impl Watcher {
     pub async fn next(&mut self) -> BrokerResult<Option<Sample>> {
         let collector = &self.collector;
         let round = tokio::time::timeout(Duration::from_millis(STEP_MS), self.rounds.changed());
-        if collector.stopping.run_until_cancelled(round).await.is_none() {
+        if collector.ctx.stopping.run_until_cancelled(round).await.is_none() {
             return Ok(None);
         }
 
-        let validity = collector.access.revalidate(&self.caller).await;
+        let validity = collector.ctx.access.revalidate(&self.caller).await;
         validity.inspect_err(|it| self.caller.audit_trail().log_denial("reauthorize", None, it))?;
 
         let totals = |collector: &StatsCollector, caller: &Caller| {
             let generations = collector.visible_generations(caller);
             let stats = collector.lock_stats();
-            stats.current_sample(stats.series(generations.as_deref()), collector.clock.wall_ms())
+            stats
+                .current_sample(stats.series(generations.as_deref()), collector.ctx.clock.wall_ms())
         };
         collector.run_query(&self.caller, totals).await.map(Some)
     }

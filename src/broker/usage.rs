@@ -4,7 +4,7 @@
 //! since. A quota can therefore be exceeded by the messages that other nodes accept between two
 //! counts, by the last batch that a link moved, and by the overdrafts of starved queues.
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::quotas::UserQuotas;
 use crate::{BrokerDeps, BrokerResult, Quota};
 use futures_util::stream::{self, StreamExt as _};
@@ -14,7 +14,6 @@ use std::sync::Arc;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::USAGE_CACHE_TTL;
 use tertulia_base::{boxed, tasks};
-use tertulia_metadata::Catalog;
 use tertulia_protocol::admission::{AtLimit, Load, Overdraft};
 use tertulia_protocol::op::ReplicaError;
 use tertulia_replication::maintenance::links::{Link, Moved};
@@ -129,18 +128,16 @@ pub(super) struct Meters(Mutex<BTreeMap<UserId, Arc<watch::Sender<Meter>>>>);
 
 /// Counts each user's messages and bytes, and charges new ones to the user's quotas.
 pub struct UsageTracker {
-    access: Arc<Access>,
-    catalog: Arc<Catalog>,
+    ctx: Context,
     coordinator: Arc<Coordinator>,
     counter: Arc<MessageCounter>,
     meters: Meters,
 }
 
 impl UsageTracker {
-    pub(crate) fn new(deps: &BrokerDeps, access: &Arc<Access>) -> Self {
+    pub(crate) fn new(ctx: &Context, deps: &BrokerDeps) -> Self {
         Self {
-            access: access.clone(),
-            catalog: deps.registers.catalog().clone(),
+            ctx: ctx.clone(),
             coordinator: deps.replication.coordinator.clone(),
             counter: deps.replication.operations.counter.clone(),
             meters: Meters::default(),
@@ -151,7 +148,7 @@ impl UsageTracker {
     #[boxed]
     pub async fn user_usage(&self, user: UserId) -> Usage {
         let Amount { messages, bytes } = self.current_meter(user).await.borrow().total;
-        Usage { messages, bytes, queues: self.access.count_objects(user) }
+        Usage { messages, bytes, queues: self.ctx.access.count_objects(user) }
     }
 
     /// Charges messages to the quotas of the owner of their queue or topic.
@@ -182,12 +179,12 @@ impl UsageTracker {
 
     /// Returns a user's quotas if they limit messages or bytes.
     fn storage_quotas(&self, user: UserId) -> Option<UserQuotas> {
-        self.access.user_quotas(user).filter(|it| it.quotas.messages > 0 || it.quotas.bytes > 0)
+        self.ctx.access.user_quotas(user).filter(|it| it.quotas.messages > 0 || it.quotas.bytes > 0)
     }
 
     /// Returns the quotas of a queue's owner if they limit messages or bytes.
     pub(crate) fn owner_storage_quotas(&self, queue: &StreamRef) -> Option<UserQuotas> {
-        let record = self.catalog.stream_record(queue.generation)?;
+        let record = self.ctx.catalog.stream_record(queue.generation)?;
         self.storage_quotas(record.queue()?.owner)
     }
 
@@ -212,8 +209,9 @@ impl UsageTracker {
             AtLimit::Overdraw if is_full => {
                 let Ok(mut overdrafts) = overdrafts.try_lock() else { return Ok(None) };
                 if !overdrafts.contains_key(&queue.generation) {
-                    overdrafts
-                        .retain(|generation, _| self.catalog.stream_record(*generation).is_some());
+                    overdrafts.retain(|generation, _| {
+                        self.ctx.catalog.stream_record(*generation).is_some()
+                    });
                 }
                 let stats = self.counter.stats(queue, SubscriptionId::QUEUE).await?.stats;
                 let overdraft = overdrafts.entry(queue.generation).or_default();
@@ -288,8 +286,8 @@ impl UsageTracker {
     /// Recounts a user's usage in a background task. A queue with no reachable replica counts as
     /// empty.
     fn spawn_recount(&self, user: UserId, meter: Arc<watch::Sender<Meter>>) {
-        let queues = self.catalog.queues_of(user).into_iter().map(|(_, it)| it.generation);
-        let topics = self.catalog.topics_of(user).into_iter().map(|(_, it)| it.generation);
+        let queues = self.ctx.catalog.queues_of(user).into_iter().map(|(_, it)| it.generation);
+        let topics = self.ctx.catalog.topics_of(user).into_iter().map(|(_, it)| it.generation);
         let streams: Vec<_> = queues.chain(topics).collect();
 
         let coordinator = self.coordinator.clone();

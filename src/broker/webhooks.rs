@@ -9,7 +9,7 @@ mod tests;
 
 pub use client::{Call, CallOutcome, Endpoint, WebhookClient};
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::owners::count_rejection;
 use crate::access::permissions::permission_name;
 use crate::access::work::AWAITS_REVIEW;
@@ -20,23 +20,21 @@ use crate::messages::sources::{Source, Sources};
 use crate::object::{key_name, require_live};
 use crate::objects::lookup::Lookup;
 use crate::objects::lookup::subscriptions::subscription_keys;
-use crate::records::{Records, Step};
+use crate::records::Step;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, RequestOrigin};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use tertulia_base::env::{Clock, Rng};
+use tertulia_base::env::Rng;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::shares::FairPool;
-use tertulia_base::tasks::TaskRunner;
 use tertulia_base::{boxed, limits};
-use tertulia_metadata::{Catalog, Draft};
+use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
     Approval, Kind, Permission, Queue, Record, RecordKey, RecordState, TaskCreator, Topic, Webhook,
     WebhookInit, WorkKind,
 };
 use tertulia_replication::operations::admin::last_outcomes::{LastOutcome, LastOutcomes};
 use tertulia_security::{DataKey, WebhookSecret};
-use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 const TOO_MANY_CHALLENGES: BrokerError = BrokerError::Overloaded {
@@ -160,20 +158,14 @@ impl<'a> WebhookChange<'a> {
 
 /// Manages webhooks, and calls those whose queue or topic this node dispatches.
 pub struct Webhooks {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     sources: Arc<Sources>,
     consumers: Arc<Consumers>,
     settler: Arc<Settler>,
-    catalog: Arc<Catalog>,
     outcomes: Arc<LastOutcomes>,
     /// When this node started, in wall-clock ms.
     started_ms: u64,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
-    tasks: Arc<TaskRunner>,
-    stopping: CancellationToken,
     /// `None` unless the operator has enabled webhooks.
     client: Option<Arc<dyn WebhookClient>>,
     calls: FairPool<UserId>,
@@ -182,28 +174,21 @@ pub struct Webhooks {
 
 impl Webhooks {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         sources: &Arc<Sources>,
         consumers: &Arc<Consumers>,
         settler: &Arc<Settler>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             sources: sources.clone(),
             consumers: consumers.clone(),
             settler: settler.clone(),
-            catalog: deps.registers.catalog().clone(),
             outcomes: deps.replication.operations.last_outcomes.clone(),
-            started_ms: deps.clock.wall_ms(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
-            tasks: deps.tasks.clone(),
-            stopping: deps.stopping.clone(),
+            started_ms: ctx.clock.wall_ms(),
             client: deps.webhook_client.clone(),
             calls: FairPool::new(limits::WEBHOOK_CALLS_MAX),
             challenges: FairPool::new(limits::WEBHOOK_CHALLENGES_MAX),
@@ -231,28 +216,28 @@ impl Webhooks {
         let keys = source.keys()?;
         let creator = caller.to_webhook_creator();
         let authorize = || self.authorize_new_webhook(caller, source, &creator);
-        let parent = self.records.look_up(&keys, authorize).await?;
+        let parent = self.ctx.records.look_up(&keys, authorize).await?;
         let client = self.client.as_deref().ok_or(BrokerError::WebhooksDisabled)?;
         self.check_name_policy(caller, source, &parent).await?;
 
         // Only a new URL has to prove that it wants our requests.
-        let change = WebhookChange::new(request, &creator, &parent, &*self.rng)?;
+        let change = WebhookChange::new(request, &creator, &parent, &*self.ctx.rng)?;
         if change.has_new_url() {
             self.challenge(client, caller, &change.endpoint(change.previous.as_ref())).await?;
         }
 
         // The new webhook may inherit a suspension, so fetch any that this node has missed.
         if let Some(webhook) = parent.record.webhook() {
-            self.access.refresh_user(webhook.creator.user).await?;
+            self.ctx.access.refresh_user(webhook.creator.user).await?;
         }
 
         // The challenge takes time, so the rule authorizes the caller again.
         let rule =
             |_: Option<&Arc<Record>>| self.apply_change(caller, authorize()?, &change, &detail);
-        let guard = self.access.lock_creations(caller).await;
-        let record = self.records.update_audited(caller, &parent.key, &keys, rule).await?;
+        let guard = self.ctx.access.lock_creations(caller).await;
+        let record = self.ctx.records.update_audited(caller, &parent.key, &keys, rule).await?;
         drop(guard);
-        self.records.wait_until_propagated(&parent.key).await?;
+        self.ctx.records.wait_until_propagated(&parent.key).await?;
 
         let parent = Parent { record, ..parent };
         let secret = parent.endpoint()?.and_then(|it| change.secret_to_show(&it));
@@ -272,8 +257,8 @@ impl Webhooks {
         }
 
         let (kind, name) = source.object();
-        self.access.refresh_name_policy().await?;
-        self.access.check_attachment(caller, kind, name).inspect_err(count_rejection)
+        self.ctx.access.refresh_name_policy().await?;
+        self.ctx.access.check_attachment(caller, kind, name).inspect_err(count_rejection)
     }
 
     /// Returns the step that applies a change to the latest version of its queue or subscription.
@@ -302,7 +287,7 @@ impl Webhooks {
 
         // A suspension applies to the URL, so a webhook with another one is new work.
         let replaced = parent.record.value.work(WorkKind::Webhook).filter(|_| keeps_url);
-        let approval = self.access.approve(caller, replaced)?;
+        let approval = self.ctx.access.approve(caller, replaced)?;
 
         parent.audit(caller, "set_webhook", audit_detail);
         let webhook = self.new_webhook(&parent, change.request, &endpoint, change.creator);
@@ -324,7 +309,7 @@ impl Webhooks {
             let parent = self.managed_source(caller, source)?;
             self.describe_webhook(source, &parent).map(|info| (parent.record, info))
         };
-        let (record, info) = self.records.look_up(&source.keys()?, describe).await?;
+        let (record, info) = self.ctx.records.look_up(&source.keys()?, describe).await?;
         Ok(self.with_last_outcome(&record, info).await)
     }
 
@@ -336,7 +321,8 @@ impl Webhooks {
     #[boxed]
     pub async fn delete_webhook(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<()> {
         let keys = source.keys()?;
-        let key = self.records.look_up(&keys, || self.managed_source(caller, source)).await?.key;
+        let key =
+            self.ctx.records.look_up(&keys, || self.managed_source(caller, source)).await?.key;
 
         let rule = |_: Option<&Arc<Record>>| {
             let parent = self.managed_source(caller, source)?;
@@ -344,12 +330,12 @@ impl Webhooks {
             parent.audit(caller, "delete_webhook", "");
             Ok(parent.write(None, Approval::default()))
         };
-        let result = self.records.update_audited(caller, &key, &keys, rule).await;
+        let result = self.ctx.records.update_audited(caller, &key, &keys, rule).await;
 
         // An earlier request may have deleted the webhook without reaching its dispatcher, so also
         // wait if it is already gone.
         if matches!(result, Ok(_) | Err(BrokerError::WebhookNotFound)) {
-            self.records.wait_until_propagated(&key).await?;
+            self.ctx.records.wait_until_propagated(&key).await?;
         }
         result.map(drop)
     }
@@ -362,9 +348,9 @@ impl Webhooks {
         let (key, record, stream, is_paused) = match source {
             Source::Queue(_) => {
                 let key = RecordKey::new(kind, name);
-                let record = self.catalog.live(&key);
+                let record = self.ctx.catalog.live(&key);
                 let (record, queue) = require_live::<Queue>(record.as_ref())?;
-                self.access.require(caller, name, queue, Permission::Manage)?;
+                self.ctx.access.require(caller, name, queue, Permission::Manage)?;
                 (key, record.clone(), self.lookup.stream_ref(record, queue)?, queue.config.paused)
             }
             Source::Subscription { topic, name } => {
@@ -385,19 +371,19 @@ impl Webhooks {
         let (_, name) = source.object();
 
         if let Some(queue) = parent.record.queue() {
-            self.access.require(caller, name, queue, Permission::Receive)?;
+            self.ctx.access.require(caller, name, queue, Permission::Receive)?;
         }
 
         if let Some(subscription) = parent.record.subscription() {
             if subscription.deliver_to.is_some() {
                 return Err(BrokerError::DeliversToQueue);
             }
-            let record = self.catalog.live(&RecordKey::new(Kind::Topic, name));
+            let record = self.ctx.catalog.live(&RecordKey::new(Kind::Topic, name));
             let (_, topic) = require_live::<Topic>(record.as_ref())?;
             let permission = Permission::Subscribe;
             let is_allowed = match caller.token() {
-                Some(_) => self.access.require(caller, name, topic, permission).is_ok(),
-                None => self.access.user_has(subscription.owner, name, topic, permission),
+                Some(_) => self.ctx.access.require(caller, name, topic, permission).is_ok(),
+                None => self.ctx.access.user_has(subscription.owner, name, topic, permission),
             };
             if !is_allowed {
                 return Err(BrokerError::Forbidden { required: permission_name(permission) });
@@ -412,7 +398,7 @@ impl Webhooks {
         let audit = AuditTrail::new("run_webhook", false, address, "-".into());
         let origin = RequestOrigin { address, audit, is_local: false, worker: None };
         let caller =
-            self.access.task_caller(creator, &origin).ok_or(BrokerError::Unauthenticated)?;
+            self.ctx.access.task_caller(creator, &origin).ok_or(BrokerError::Unauthenticated)?;
         self.receivable_source(&caller, source).map(|_| caller)
     }
 
@@ -435,8 +421,9 @@ impl Webhooks {
         let is_own = |record: &Record| {
             record.webhook().is_some_and(|webhook| webhook.creator.user == caller.user)
         };
-        let count =
-            || self.catalog.webhook_sources().iter().filter(|(_, record)| is_own(record)).count();
+        let count = || {
+            self.ctx.catalog.webhook_sources().iter().filter(|(_, record)| is_own(record)).count()
+        };
         if !is_own(&parent.record) && count() >= limits::WEBHOOKS_PER_USER_MAX {
             let resource = "webhooks per user";
             return Err(BrokerError::QuotaExceeded {
@@ -454,7 +441,7 @@ impl Webhooks {
         endpoint: &Endpoint,
     ) -> BrokerResult<()> {
         let _permit = self.challenges.try_acquire(caller.user).ok_or(TOO_MANY_CHALLENGES)?;
-        let id = format!("msg_{}", base16ct::lower::encode_string(&self.rng.bytes::<16>()));
+        let id = format!("msg_{}", base16ct::lower::encode_string(&self.ctx.rng.bytes::<16>()));
         let call =
             Call { endpoint, user: caller.user, id, timeout: limits::WEBHOOK_CHALLENGE_TIMEOUT };
         client.verify(call).await.map_err(|message| BrokerError::invalid("url", "invalid", message))
@@ -467,14 +454,14 @@ impl Webhooks {
         endpoint: &Endpoint,
         creator: &TaskCreator,
     ) -> Webhook {
-        let revision = Generation::random(&*self.rng);
+        let revision = Generation::random(&*self.ctx.rng);
         let webhook = WebhookInit {
             revision,
-            endpoint: endpoint.encrypt(&parent.data_key, revision, &*self.rng),
+            endpoint: endpoint.encrypt(&parent.data_key, revision, &*self.ctx.rng),
             max_in_flight: request.max_in_flight,
             timeout_seconds: request.timeout_seconds,
             creator: creator.clone(),
-            updated_ms: self.clock.wall_ms(),
+            updated_ms: self.ctx.clock.wall_ms(),
         };
         webhook.replacing(parent.record.webhook())
     }
@@ -501,7 +488,7 @@ impl Webhooks {
         record: &Record,
         webhook: &Webhook,
     ) -> Result<Caller, &'static str> {
-        if self.access.has_suspended(record, WorkKind::Webhook) {
+        if self.ctx.access.has_suspended(record, WorkKind::Webhook) {
             return Err(AWAITS_REVIEW);
         }
         if self.client.is_none() {

@@ -6,37 +6,28 @@ pub(super) mod passwords;
 pub(crate) mod signatures;
 mod tokens;
 
-use super::Access;
 use super::logins::{HashLimiter, LoginLimiter};
 use super::oidc::TokenVerifier;
 use super::password_cache::PasswordCache;
 use super::permissions::api_key_credential;
 use super::rate_limits::RateLimiter;
-use crate::records::Records;
+use crate::access::Context;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
 use signatures::SigningKeys;
 use std::net::IpAddr;
 use std::sync::Arc;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::UserId;
 use tertulia_base::names::UserName;
 use tertulia_base::{boxed, limits};
-use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey, User, Value};
-use tertulia_security::{Keys, Passwords, TokenKind};
+use tertulia_security::{Passwords, TokenKind};
 
 /// Checks passwords, tokens and signatures, and limits attempts to guess them.
 pub struct Authenticator {
-    records: Arc<Records>,
-    access: Arc<Access>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
-    keys: Arc<Keys>,
+    ctx: Context,
     passwords: Arc<Passwords>,
     token_verifier: Option<Arc<dyn TokenVerifier>>,
     default_quotas: Quotas,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
     password_cache: PasswordCache,
     login_limiter: LoginLimiter,
     hash_limiter: HashLimiter,
@@ -52,20 +43,14 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    pub(crate) fn new(deps: &BrokerDeps, records: &Arc<Records>, access: &Arc<Access>) -> Self {
+    pub(crate) fn new(ctx: &Context, deps: &BrokerDeps) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
-            keys: deps.keys.clone(),
+            ctx: ctx.clone(),
             passwords: deps.passwords.clone(),
             token_verifier: deps.token_verifier.clone(),
             default_quotas: deps.settings.default_quotas,
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
-            password_cache: PasswordCache::new(&*deps.rng),
-            login_limiter: LoginLimiter::new(&deps.registers, deps.clock.clone()),
+            password_cache: PasswordCache::new(&*ctx.rng),
+            login_limiter: LoginLimiter::new(&ctx.registers, ctx.clock.clone()),
             hash_limiter: HashLimiter::default(),
             login_rate: RateLimiter::per_minute(limits::LOGINS_PER_MINUTE),
             invalid_token_rate: RateLimiter::new(10_000, limits::OIDC_FAILURES_PER_10_SECONDS),
@@ -111,10 +96,10 @@ impl Authenticator {
         key: RecordKey,
         origin: RequestOrigin,
     ) -> BrokerResult<Caller> {
-        let record = self.records.find(&key, BrokerError::Unauthenticated).await?;
-        let now_ms = self.clock.wall_ms();
+        let record = self.ctx.records.find(&key, BrokerError::Unauthenticated).await?;
+        let now_ms = self.ctx.clock.wall_ms();
         let (user, user_name, credential) = match &record.value {
-            Value::Session(session) if !self.access.has_expired(session, now_ms) => {
+            Value::Session(session) if !self.ctx.access.has_expired(session, now_ms) => {
                 (session.user, &session.user_name, Credential::Session { id: session.id, key })
             }
             Value::ApiKey(api_key) if api_key.expires_ms.is_none_or(|ms| ms > now_ms) => {
@@ -125,7 +110,7 @@ impl Authenticator {
 
         let keys = [RecordKey::new(Kind::User, user_name.as_str())];
         let check = || self.check_holder(user, &record);
-        let (name, is_admin) = self.records.look_up(&keys, check).await?;
+        let (name, is_admin) = self.ctx.records.look_up(&keys, check).await?;
 
         if let Some(session) = record.session()
             && session.is_address_bound
@@ -143,7 +128,8 @@ impl Authenticator {
     /// Checks that a user is enabled and has not revoked a session or API key. Returns the user's
     /// name, and whether it is an administrator.
     fn check_holder(&self, user: UserId, credential: &Record) -> BrokerResult<(UserName, bool)> {
-        let (name, record) = self.catalog.user_by_id(user).ok_or(BrokerError::Unauthenticated)?;
+        let (name, record) =
+            self.ctx.catalog.user_by_id(user).ok_or(BrokerError::Unauthenticated)?;
 
         let accepts_credential = |holder: &&User| {
             let is_valid =

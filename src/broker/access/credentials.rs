@@ -6,26 +6,24 @@
 pub mod api_keys;
 pub mod sessions;
 
-use super::Access;
 use super::authenticator::Authenticator;
 use super::user_record::{live_user_with_id, user_draft, user_key};
 use super::users::Users;
 use super::work::{SUSPENSION_DETAIL, suspend_work};
+use crate::access::Context;
 use crate::cursors::Paginator;
-use crate::records::{Records, Step};
-use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Page};
+use crate::records::Step;
+use crate::{BrokerError, BrokerResult, Caller, Page};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{ApiKeyId, Generation, SessionId, UserId};
 use tertulia_base::names::UserName;
 use tertulia_base::{boxed, limits};
-use tertulia_metadata::{Catalog, Draft, Registers};
+use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
     ApiKey, Kind, Record, RecordKey, RecordState, Session, User, Value,
 };
-use tertulia_security::Keys;
 use tokio::sync::Notify;
 
 /// Users with too many sessions, and the signal that wakes the task that revokes the excess.
@@ -48,39 +46,25 @@ impl OverLimitUsers {
 
 /// Issues, lists and revokes sessions and API keys.
 pub struct Credentials {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     authenticator: Arc<Authenticator>,
     users: Arc<Users>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
-    keys: Arc<Keys>,
-    clock: Arc<dyn Clock>,
     /// Cached because the system clock reads it from a file.
     kernel_boot_id: u64,
-    rng: Arc<dyn Rng>,
     over_limit_users: OverLimitUsers,
 }
 
 impl Credentials {
     pub(crate) fn new(
-        deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
+        ctx: &Context,
         authenticator: &Arc<Authenticator>,
         users: &Arc<Users>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             authenticator: authenticator.clone(),
             users: users.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
-            keys: deps.keys.clone(),
-            clock: deps.clock.clone(),
-            kernel_boot_id: deps.clock.kernel_boot_id(),
-            rng: deps.rng.clone(),
+            kernel_boot_id: ctx.clock.kernel_boot_id(),
             over_limit_users: OverLimitUsers::default(),
         }
     }
@@ -99,17 +83,17 @@ impl Credentials {
     ) -> BrokerResult<Page<Session>> {
         let (_, user) = self.resolve_holder(caller, username).await?;
 
-        let now_ms = self.clock.wall_ms();
-        let records = self.catalog.sessions_of(user.id);
+        let now_ms = self.ctx.clock.wall_ms();
+        let records = self.ctx.catalog.sessions_of(user.id);
         let sessions = records.iter().filter_map(|(_, record)| record.session());
         let active = sessions.filter(|session| {
-            !self.access.has_expired(session, now_ms) && user.is_session_valid(session)
+            !self.ctx.access.has_expired(session, now_ms) && user.is_session_valid(session)
         });
 
         let sort_key = |session: &Session| sort_key(session.created_ms, &session.id.0);
         let parts: [&[u8]; 2] = [b"sessions", &user.id.0];
         let items = active.cloned().collect();
-        Paginator::new(&parts).sort_and_page(&self.keys, items, cursor, limit, sort_key)
+        Paginator::new(&parts).sort_and_page(&self.ctx.keys, items, cursor, limit, sort_key)
     }
 
     /// Lists a user's API keys, oldest first. Expired and revoked keys are omitted. The keys of a
@@ -127,8 +111,8 @@ impl Credentials {
     ) -> BrokerResult<Page<ApiKey>> {
         let (_, user) = self.resolve_holder(caller, username).await?;
 
-        let now_ms = self.clock.wall_ms();
-        let records = self.catalog.api_keys_of(user.id);
+        let now_ms = self.ctx.clock.wall_ms();
+        let records = self.ctx.catalog.api_keys_of(user.id);
         let api_keys = records.iter().filter_map(|(_, record)| record.api_key());
         let active = api_keys.filter(|key| {
             key.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms) && user.is_api_key_valid(key)
@@ -137,7 +121,7 @@ impl Credentials {
         let sort_key = |key: &ApiKey| sort_key(key.created_ms, &key.id.0);
         let parts: [&[u8]; 2] = [b"api-keys", &user.id.0];
         let items = active.cloned().collect();
-        Paginator::new(&parts).sort_and_page(&self.keys, items, cursor, limit, sort_key)
+        Paginator::new(&parts).sort_and_page(&self.ctx.keys, items, cursor, limit, sort_key)
     }
 
     /// Revokes one of a user's sessions. Once this returns, no node accepts it.
@@ -156,13 +140,13 @@ impl Credentials {
 
         let id = SessionId::parse(id).ok_or(BrokerError::SessionNotFound)?;
         let key = RecordKey::new(Kind::Session, id.0);
-        let record = self.records.find(&key, BrokerError::SessionNotFound).await?;
+        let record = self.ctx.records.find(&key, BrokerError::SessionNotFound).await?;
         if record.session().is_none_or(|session| session.user != user.id) {
             caller.origin.audit.deny("not-owner");
             return Err(BrokerError::SessionNotFound);
         }
 
-        self.records.revoke(&key).await?;
+        self.ctx.records.revoke(&key).await?;
         caller.audit("revoke_session", "session", &id.to_string(), "");
         Ok(())
     }
@@ -183,13 +167,13 @@ impl Credentials {
 
         let id = ApiKeyId::parse(id).ok_or(BrokerError::ApiKeyNotFound)?;
         let key = RecordKey::new(Kind::ApiKey, id.0);
-        let record = self.records.find(&key, BrokerError::ApiKeyNotFound).await?;
+        let record = self.ctx.records.find(&key, BrokerError::ApiKeyNotFound).await?;
         if record.api_key().is_none_or(|key| key.user != user.id) {
             caller.origin.audit.deny("not-owner");
             return Err(BrokerError::ApiKeyNotFound);
         }
 
-        self.records.revoke(&key).await?;
+        self.ctx.records.revoke(&key).await?;
         caller.audit("delete_api_key", "api_key", &id.to_string(), "");
         Ok(())
     }
@@ -219,7 +203,7 @@ impl Credentials {
     #[boxed]
     pub async fn delete_all_api_keys(&self, caller: &Caller, username: &str) -> BrokerResult<bool> {
         let (_, holder) = self.resolve_holder(caller, username).await?;
-        let is_admin = holder.id != caller.user || self.access.is_admin(caller);
+        let is_admin = holder.id != caller.user || self.ctx.access.is_admin(caller);
 
         let raise = |user: &mut User| {
             user.keys_epoch += 1;
@@ -250,7 +234,7 @@ impl Credentials {
             raise(&mut next);
             Ok(Step::Write(user_draft(latest.generation, next)))
         };
-        let record = self.records.update(&user_key(&name), rule).await?;
+        let record = self.ctx.records.update(&user_key(&name), rule).await?;
 
         if let Some(user) = record.user() {
             self.users.free_revoked_credentials(user).await;
@@ -264,10 +248,10 @@ impl Credentials {
         caller: &Caller,
         username: &str,
     ) -> BrokerResult<(UserName, User)> {
-        let (name, record) = self.access.resolve_user(caller, username, None).await?;
+        let (name, record) = self.ctx.access.resolve_user(caller, username, None).await?;
         let user = record.user().ok_or(BrokerError::UserNotFound)?;
         if user.id != caller.user {
-            self.access.require_admin(caller)?;
+            self.ctx.access.require_admin(caller)?;
         }
         Ok((name, user.clone()))
     }
@@ -281,27 +265,29 @@ impl Credentials {
     pub async fn sweep(&self) -> BrokerResult<usize> {
         self.users.promote_first_admin().await?;
 
-        let now_ms = self.clock.wall_ms();
-        self.registers.collect_expired_credentials(now_ms).await;
+        let now_ms = self.ctx.clock.wall_ms();
+        self.ctx.registers.collect_expired_credentials(now_ms).await;
 
         // Delay deletion in case this clock is wrong. Expired credentials are rejected anyway.
         let cutoff_ms = now_ms.saturating_sub(limits::CREDENTIAL_GC_DELAY_MS);
-        let mut keys = self.catalog.expired_credentials(cutoff_ms);
-        keys.retain(|key| self.registers.is_cleanup_owner(key) && self.is_obsolete(key, cutoff_ms));
-        self.records.free_all(keys).await
+        let mut keys = self.ctx.catalog.expired_credentials(cutoff_ms);
+        keys.retain(|key| {
+            self.ctx.registers.is_cleanup_owner(key) && self.is_obsolete(key, cutoff_ms)
+        });
+        self.ctx.records.free_all(keys).await
     }
 
     /// Returns whether a session or API key has expired or its user was deleted
     /// [UnknownIsNotDeleted].
     fn is_obsolete(&self, key: &RecordKey, now_ms: u64) -> bool {
-        self.catalog.live(key).is_some_and(|record| match &record.value {
+        self.ctx.catalog.live(key).is_some_and(|record| match &record.value {
             Value::Session(session) => {
-                self.access.has_expired(session, now_ms)
-                    || self.access.is_user_deleted(session.user)
+                self.ctx.access.has_expired(session, now_ms)
+                    || self.ctx.access.is_user_deleted(session.user)
             }
             Value::ApiKey(api_key) => {
                 api_key.expires_ms.is_some_and(|ms| ms <= now_ms)
-                    || self.access.is_user_deleted(api_key.user)
+                    || self.ctx.access.is_user_deleted(api_key.user)
             }
             _ => false,
         })
@@ -313,7 +299,7 @@ impl Credentials {
             // A rotation rewraps the signing secret under the record's generation, so use the one
             // that it was first wrapped under.
             Value::ApiKey(api_key) => Generation(api_key.id.0),
-            _ => Generation::random(&*self.rng),
+            _ => Generation::random(&*self.ctx.rng),
         };
 
         let rule = |latest: Option<&Arc<Record>>| match latest {
@@ -324,7 +310,7 @@ impl Credentials {
                 value: value.clone(),
             })),
         };
-        self.records.update(key, rule).await.map(|_| ())
+        self.ctx.records.update(key, rule).await.map(|_| ())
     }
 }
 

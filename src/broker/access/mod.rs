@@ -1,11 +1,13 @@
 //! Authentication and authorization. Each type uses only those listed before it:
 //!
 //! - [`Access`] checks permissions and quotas.
+//! - `Context` bundles it with the other services that nearly every component uses.
 //! - [`authenticator::Authenticator`] checks credentials.
 //! - [`users::Users`] manages users and the administrator role.
 //! - [`credentials::Credentials`] manages sessions and API keys.
 
 pub mod authenticator;
+mod context;
 pub mod credentials;
 pub(super) mod deleted_users;
 mod logins;
@@ -21,6 +23,8 @@ mod task_creators;
 pub(super) mod user_record;
 pub mod users;
 pub mod work;
+
+pub(crate) use context::Context;
 
 use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, check_if_match};

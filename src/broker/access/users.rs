@@ -3,15 +3,15 @@
 mod first_admin;
 pub(crate) mod last_admin;
 
-use super::Access;
 use super::authenticator::Authenticator;
 use super::oidc::is_oidc_username;
 use super::quotas::QuotaChange;
 use super::rate_limits::RateLimiter;
 use super::user_record::{live_user, user_draft, user_key};
 use super::work::{SUSPENSION_DETAIL, suspend_work};
+use crate::access::Context;
 use crate::cursors::{Paginator, page_limit};
-use crate::records::{Records, Step};
+use crate::records::Step;
 use crate::{
     BrokerDeps, BrokerError, BrokerResult, BrokerSettings, Caller, Credential, Entry,
     FieldViolation, Page, Quota, RegistrationPolicy, RequestOrigin, check_if_match,
@@ -21,14 +21,12 @@ use std::net::IpAddr;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, SessionId, UserId};
 use tertulia_base::names::UserName;
 use tertulia_base::shares::network_of;
 use tertulia_base::{boxed, limits};
-use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey, RecordState, User};
-use tertulia_security::{Keys, Passwords};
+use tertulia_security::Passwords;
 use tokio::time::timeout;
 
 /// The minimum and maximum length of a password, in characters.
@@ -134,16 +132,10 @@ pub(crate) enum InitialRole {
 
 /// Registers and updates users, and ensures that there is an administrator.
 pub struct Users {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     authenticator: Arc<Authenticator>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
-    keys: Arc<Keys>,
     passwords: Arc<Passwords>,
     settings: BrokerSettings,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
     /// Counts registrations per address.
     registration_rate: RateLimiter<IpAddr>,
     /// Held during changes that may remove the last administrator or promote the first, so that two
@@ -156,22 +148,15 @@ pub struct Users {
 
 impl Users {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         authenticator: &Arc<Authenticator>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             authenticator: authenticator.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
-            keys: deps.keys.clone(),
             passwords: deps.passwords.clone(),
             settings: deps.settings.clone(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
             registration_rate: RateLimiter::per_minute(limits::REGISTRATIONS_PER_MINUTE),
             admin_lock: tokio::sync::Mutex::new(()),
             no_admin_since_ms: Mutex::default(),
@@ -214,7 +199,7 @@ impl Users {
         }
         caller.map_or(Ok(()), |caller| caller.reject_token("create users"))?;
 
-        let is_admin = caller.is_some_and(|caller| self.access.is_admin(caller));
+        let is_admin = caller.is_some_and(|caller| self.ctx.access.is_admin(caller));
         let is_open = match self.settings.registration {
             RegistrationPolicy::Auto => origin.is_local,
             RegistrationPolicy::Open => true,
@@ -231,7 +216,7 @@ impl Users {
         self.authenticator.check_reserved_name(&name, is_admin || is_first)?;
         if !is_admin {
             self.registration_rate
-                .acquire(&network_of(origin.address), self.clock.boottime_ms())?;
+                .acquire(&network_of(origin.address), self.ctx.clock.boottime_ms())?;
         }
 
         let is_trusted = setup_token.is_some() || origin.is_local;
@@ -247,7 +232,7 @@ impl Users {
             self.remove_unless_first_admin(&name, savepoint).await?;
         }
 
-        let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
+        let record = self.ctx.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
         user_entry(&name, record)
     }
 
@@ -258,7 +243,7 @@ impl Users {
     /// `Forbidden` (whether or not the other user exists), `Invalid`, `UserNotFound`.
     #[boxed]
     pub async fn get_user(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<User>> {
-        let (name, record) = self.access.resolve_user(caller, name, None).await?;
+        let (name, record) = self.ctx.access.resolve_user(caller, name, None).await?;
         user_entry(&name, record)
     }
 
@@ -274,24 +259,24 @@ impl Users {
         cursor: Option<&str>,
         limit: i32,
     ) -> BrokerResult<Page<Entry<User>>> {
-        self.access.confirm_admin(caller).await?;
+        self.ctx.access.confirm_admin(caller).await?;
 
         let limit = page_limit(limit)?;
         let parts: [&[u8]; 2] = [b"users", prefix.as_bytes()];
         let paginator = Paginator::new(&parts);
-        let after = paginator.decode_cursor(&self.keys, cursor)?;
+        let after = paginator.decode_cursor(&self.ctx.keys, cursor)?;
 
         let accept_all = |_: &RecordKey, _: &Record| true;
         let prefix = prefix.as_bytes();
         let records =
-            self.catalog.page(Kind::User, prefix, after.as_deref(), limit + 1, &accept_all);
+            self.ctx.catalog.page(Kind::User, prefix, after.as_deref(), limit + 1, &accept_all);
         let entries = records.into_iter().filter_map(|(key, record)| {
             let name = UserName::parse(std::str::from_utf8(&key.name).ok()?).ok()?;
             user_entry(&name, record).ok()
         });
 
         let name = |entry: &Entry<User>| entry.name.clone().into_bytes();
-        Ok(paginator.page(&self.keys, entries.collect(), limit, name))
+        Ok(paginator.page(&self.ctx.keys, entries.collect(), limit, name))
     }
 
     /// Updates a user. Users may change their own password if they supply the current one, and
@@ -312,10 +297,10 @@ impl Users {
     ) -> BrokerResult<Entry<User>> {
         caller.audit_attempt(&patch.audit_detail());
         if patch.requires_admin() {
-            self.access.confirm_admin(caller).await?;
+            self.ctx.access.confirm_admin(caller).await?;
         }
 
-        let (name, record) = self.access.resolve_user(caller, name, if_match).await?;
+        let (name, record) = self.ctx.access.resolve_user(caller, name, if_match).await?;
         let target = record.user().ok_or(BrokerError::UserNotFound)?;
         patch.check_oidc(caller, target)?;
         let known_version = self.check_password_change(caller, &name, &record, &patch).await?;
@@ -356,14 +341,14 @@ impl Users {
             before = Some(user.clone());
             self.update_step(update, latest, user)
         };
-        let record = self.records.update(&key, rule).await?;
+        let record = self.ctx.records.update(&key, rule).await?;
         let Some(before) = &before else { return Ok(record) };
         self.ensure_admin_remains(&key, before, &record).await?;
 
         // An earlier attempt may have made this revocation without reaching every node, so wait
         // for them although the field has not changed [CachedRecordsExpire].
         if patch.repeats_revocation(before) {
-            self.records.wait_until_propagated(&key).await?;
+            self.ctx.records.wait_until_propagated(&key).await?;
         }
         if patch.revokes_sessions(before)
             && let Some(user) = record.user()
@@ -386,7 +371,7 @@ impl Users {
             return Err(BrokerError::UserNotFound);
         }
         if update.caller.user != update.id {
-            self.access.require_admin(update.caller)?;
+            self.ctx.access.require_admin(update.caller)?;
         }
         if update.known_version.is_some_and(|version| version != user.password_version) {
             return Err(wrong_password());
@@ -417,7 +402,7 @@ impl Users {
             next.exempt_session = self.session_to_keep(caller, user).filter(|_| !next.disabled);
         }
 
-        next.updated_ms = self.clock.wall_ms();
+        next.updated_ms = self.ctx.clock.wall_ms();
         Ok(Step::Write(user_draft(latest.generation, next)))
     }
 
@@ -427,8 +412,9 @@ impl Users {
             record.session().is_some_and(|session| !user.is_session_valid(session))
                 || record.api_key().is_some_and(|key| !user.is_api_key_valid(key))
         };
+        let catalog = &self.ctx.catalog;
         let credentials =
-            self.catalog.sessions_of(user.id).into_iter().chain(self.catalog.api_keys_of(user.id));
+            catalog.sessions_of(user.id).into_iter().chain(catalog.api_keys_of(user.id));
         self.try_free_credentials(
             credentials.filter(|(_, it)| is_revoked(it)).map(|(key, _)| key).collect(),
         )
@@ -437,8 +423,8 @@ impl Users {
 
     /// Frees the records of a deleted user's sessions and API keys.
     pub(crate) async fn free_credentials(&self, user: UserId) {
-        let credentials =
-            self.catalog.sessions_of(user).into_iter().chain(self.catalog.api_keys_of(user));
+        let catalog = &self.ctx.catalog;
+        let credentials = catalog.sessions_of(user).into_iter().chain(catalog.api_keys_of(user));
         self.try_free_credentials(credentials.map(|(key, _)| key).collect()).await;
     }
 
@@ -446,7 +432,7 @@ impl Users {
     /// offline [CachedRecordsExpire], so it gives up after a timeout. The remaining records are
     /// swept later, or freed when the user has too many sessions.
     async fn try_free_credentials(&self, keys: Vec<RecordKey>) {
-        if !matches!(timeout(CLEANUP_TIMEOUT, self.records.free_all(keys)).await, Ok(Ok(_))) {
+        if !matches!(timeout(CLEANUP_TIMEOUT, self.ctx.records.free_all(keys)).await, Ok(Ok(_))) {
             tracing::debug!("failed to delete revoked credentials in time; will retry later");
         }
     }
@@ -467,12 +453,13 @@ impl Users {
         };
 
         // Check the name before the expensive hash.
-        self.records
-            .look_up(from_ref(&key), || require_free(self.catalog.get(&key).as_ref()))
+        self.ctx
+            .records
+            .look_up(from_ref(&key), || require_free(self.ctx.catalog.get(&key).as_ref()))
             .await?;
         let password = self.authenticator.hash_password(password, address).await?;
 
-        let rng = &*self.rng;
+        let rng = &*self.ctx.rng;
         let quotas = match role {
             InitialRole::Admin => Quotas::default(),
             InitialRole::Regular | InitialRole::Trusted => self.settings.default_quotas,
@@ -483,14 +470,14 @@ impl Users {
             admin: role == InitialRole::Admin,
             is_trusted: role != InitialRole::Regular,
             quotas,
-            ..User::new(UserId::random(rng), self.clock.wall_ms())
+            ..User::new(UserId::random(rng), self.ctx.clock.wall_ms())
         };
 
         let rule = |latest: Option<&Arc<Record>>| {
             require_free(latest)?;
             Ok(Step::Write(user_draft(Generation::random(rng), user.clone())))
         };
-        self.records.update(&key, rule).await.map(|_| ())
+        self.ctx.records.update(&key, rule).await.map(|_| ())
     }
 
     /// Validates the patch's new password. If users change their own password, also verifies the
@@ -553,7 +540,7 @@ impl Users {
     /// of `user`.
     fn session_to_keep(&self, caller: &Caller, user: &User) -> Option<SessionId> {
         let Credential::Session { key, .. } = &caller.credential else { return None };
-        let record = self.catalog.live(key)?;
+        let record = self.ctx.catalog.live(key)?;
         record.session().filter(|session| user.is_session_valid(session)).map(|session| session.id)
     }
 }

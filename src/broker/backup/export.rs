@@ -63,7 +63,7 @@ impl Backups {
     ) -> BrokerResult<(Definitions, Option<String>)> {
         let detail = format!("credentials={with_credentials}");
         caller.audit_attempt(&detail);
-        self.access.confirm_admin(caller).await?;
+        self.ctx.access.confirm_admin(caller).await?;
         if with_credentials {
             caller.reject_token("export credentials")?;
         }
@@ -71,13 +71,13 @@ impl Backups {
         let parts: [&[u8]; 1] = [b"definitions"];
         let paginator = Paginator::new(&parts);
         let after = self.decode_cursor(paginator, cursor)?;
-        if after.is_none() || !self.registers.is_fresh() {
+        if after.is_none() || !self.ctx.registers.is_fresh() {
             self.sync_catalog().await?;
         }
 
         let mut export = Export { backups: self, with_credentials, page: Definitions::default() };
         let last = export.fill(after.as_deref())?;
-        let next = last.map(|position| paginator.encode_cursor(&self.keys, &position));
+        let next = last.map(|position| paginator.encode_cursor(&self.ctx.keys, &position));
 
         caller.audit("export_definitions", "cluster", "definitions", &detail);
         Ok((export.page, next))
@@ -85,7 +85,7 @@ impl Backups {
 
     /// Returns the cluster time in ms.
     pub fn now_ms(&self) -> u64 {
-        self.clock.wall_ms()
+        self.ctx.clock.wall_ms()
     }
 }
 
@@ -93,7 +93,7 @@ impl Export<'_> {
     /// Adds the records that follow the position `after`. If they fill the page, returns the
     /// position of the last one: its index in [`KINDS`], followed by its name.
     fn fill(&mut self, after: Option<&[u8]>) -> BrokerResult<Option<Vec<u8>>> {
-        let catalog = &self.backups.catalog;
+        let catalog = &self.backups.ctx.catalog;
         let (first_kind, mut after) = after.and_then(<[u8]>::split_first).unzip();
         let first_kind = first_kind.map_or(0, |index| usize::from(*index));
 
@@ -137,7 +137,7 @@ impl Export<'_> {
     }
 
     fn user_name(&self, id: UserId) -> Option<String> {
-        self.backups.access.user_name(id)
+        self.backups.ctx.access.user_name(id)
     }
 
     fn grantee_name(&self, grantee: Grantee) -> Option<String> {
@@ -148,7 +148,7 @@ impl Export<'_> {
     }
 
     fn stream(&self, generation: Generation) -> Option<Arc<Record>> {
-        self.backups.catalog.stream_record(generation).filter(|record| exists(record))
+        self.backups.ctx.catalog.stream_record(generation).filter(|record| exists(record))
     }
 
     fn grants(&self, grants: &BTreeMap<Grantee, Grant>) -> Grants {
@@ -232,7 +232,7 @@ impl Export<'_> {
 
         let is_valid =
             |record: &Record| record.user().is_some_and(|user| user.is_api_key_valid(key));
-        let holder = self.backups.catalog.user_by_id(*user);
+        let holder = self.backups.ctx.catalog.user_by_id(*user);
         let Some((user, _)) = holder.filter(|(_, it)| self.with_credentials && is_valid(it)) else {
             return Ok(());
         };
@@ -359,7 +359,7 @@ impl Export<'_> {
             deliver_to: deliver_to.as_ref().map(|it| it.name.clone()),
             suspended: subscription
                 .link_work()
-                .is_some_and(|it| self.backups.access.is_suspended(it)),
+                .is_some_and(|it| self.backups.ctx.access.is_suspended(it)),
             webhook: self.webhook(&topic, webhook.as_deref(), *approval)?,
         });
         Ok(())
@@ -402,7 +402,7 @@ impl Export<'_> {
             timeout_seconds: *timeout_seconds,
             creator: Some(creator.unwrap_or_default()),
             api_key,
-            suspended: self.backups.access.is_suspended(Work { user: *user, approval }),
+            suspended: self.backups.ctx.access.is_suspended(Work { user: *user, approval }),
         }))
     }
 
@@ -437,7 +437,7 @@ impl Export<'_> {
             time_zone: Some(time_zone.clone()),
             catch_up_seconds: Some(*catch_up_seconds),
             paused: Some(*paused),
-            suspended: self.backups.access.is_suspended(schedule.work()),
+            suspended: self.backups.ctx.access.is_suspended(schedule.work()),
             message: content.into(),
             delay_seconds,
             ttl_seconds,

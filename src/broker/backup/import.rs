@@ -148,14 +148,14 @@ impl Backups {
         definitions: &Definitions,
         options: ImportOptions,
     ) -> BrokerResult<()> {
-        self.access.confirm_admin(caller).await?;
+        self.ctx.access.confirm_admin(caller).await?;
         caller.reject_token("import definitions")?;
-        self.access.refresh_name_policy().await?;
+        self.ctx.access.refresh_name_policy().await?;
 
         let mut import = Import {
             backups: self,
             caller,
-            now_ms: self.clock.wall_ms(),
+            now_ms: self.ctx.clock.wall_ms(),
             request: definitions,
             is_restore: options.is_restore,
             declared: declared_keys(definitions),
@@ -190,14 +190,14 @@ impl Backups {
         // While a node is offline, each wait takes seconds, so all of them must overlap.
         let mut waits = Vec::new();
         for key in keys {
-            waits.push(self.records.wait_until_propagated(key));
+            waits.push(self.ctx.records.wait_until_propagated(key));
         }
         join_all(waits).await.into_iter().collect()
     }
 
     /// Updates a user like any other request does, because that may revoke its credentials.
     async fn update_user(&self, caller: &Caller, definition: &User) -> BrokerResult<()> {
-        let record = self.catalog.live(&RecordKey::new(Kind::User, definition.name.as_str()));
+        let record = self.ctx.catalog.live(&RecordKey::new(Kind::User, definition.name.as_str()));
         let Some(user) = record.as_ref().and_then(|it| it.user()) else { return Ok(()) };
 
         let quotas = quota_change(definition);
@@ -228,7 +228,7 @@ impl Import<'_> {
     fn validate(&self) -> BrokerResult<()> {
         let mut violations = Vec::new();
         for definition in in_order(self.request).into_iter().flatten() {
-            let step = |key| self.step(definition, self.backups.catalog.get(&key).as_ref());
+            let step = |key| self.step(definition, self.backups.ctx.catalog.get(&key).as_ref());
             match definition.key(self).and_then(step).map_err(|it| describe(definition, it)) {
                 Ok(_) => {}
                 Err(BrokerError::Invalid(more)) => violations.extend(more),
@@ -262,9 +262,9 @@ impl Import<'_> {
         let generation = live
             .map(|it| it.generation)
             .or_else(|| definition.generation())
-            .unwrap_or_else(|| Generation::random(&*self.backups.rng));
+            .unwrap_or_else(|| Generation::random(&*self.backups.ctx.rng));
         let mut value = definition.value(self, generation, live.map(|it| &it.value))?;
-        self.backups.access.carry_over_approvals(live.map(|it| &it.value), &mut value);
+        self.backups.ctx.access.carry_over_approvals(live.map(|it| &it.value), &mut value);
         if let Some(kind) = definition.suspended_work() {
             self.suspend(&mut value, kind)?;
         }
@@ -280,7 +280,7 @@ impl Import<'_> {
         let Some(work) = value.work(kind) else {
             return Err(invalid("`suspended` requires `deliver_to`; remove it"));
         };
-        if !self.backups.access.is_suspended(work) {
+        if !self.backups.ctx.access.is_suspended(work) {
             value.set_approval(kind, Approval::Withheld);
         }
         Ok(())
@@ -315,7 +315,7 @@ impl Import<'_> {
 
     /// Writes a record, and applies it to this node as the request that normally writes it would.
     async fn write(&self, definition: &dyn Definition) -> BrokerResult<Written> {
-        let Backups { records, lifecycle, objects, .. } = self.backups;
+        let Backups { ctx, lifecycle, objects, .. } = self.backups;
         let name_definition = |error| describe(definition, error);
         let key = definition.key(self).map_err(name_definition)?;
 
@@ -328,7 +328,7 @@ impl Import<'_> {
             }
             Ok(step)
         };
-        let record = records.import(&key, rule).await?;
+        let record = ctx.records.import(&key, rule).await?;
 
         lifecycle.apply_keep_setting(&record).await?;
         if is_update && let Some((stream, reader)) = reader_of(&record) {
@@ -353,7 +353,7 @@ impl Import<'_> {
 
     /// Returns a live record, or `None` for one that the request will create.
     fn find(&self, kind: &str, key: &RecordKey) -> BrokerResult<Option<Arc<Record>>> {
-        let record = self.backups.catalog.live(key);
+        let record = self.backups.ctx.catalog.live(key);
         if record.is_none() && !self.declared.contains(key) {
             let name = String::from_utf8_lossy(&key.name);
             return Err(invalid(format!(
@@ -375,7 +375,7 @@ impl Import<'_> {
         let kind_name = if kind == Kind::Topic { "topic" } else { "queue" };
         match self.find(kind_name, &RecordKey::new(kind, name))? {
             Some(record) => Ok((record.generation, self.backups.data_key(&record)?)),
-            None => Ok((Generation([0; 16]), DataKey::generate(&*self.backups.rng))),
+            None => Ok((Generation([0; 16]), DataKey::generate(&*self.backups.ctx.rng))),
         }
     }
 }

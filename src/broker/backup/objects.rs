@@ -96,7 +96,7 @@ impl Import<'_> {
     ) -> BrokerResult<UserId> {
         match (name.map(|name| self.user_id(name)).transpose()?, current) {
             (Some(owner), Some(current)) if owner != current => {
-                let actual = describe_user(self.backups.access.user_name(current).as_deref());
+                let actual = describe_user(self.backups.ctx.access.user_name(current).as_deref());
                 Err(invalid(format!(
                     "it exists with another owner, {actual}; change `owner`, or delete it first"
                 )))
@@ -146,8 +146,8 @@ impl Import<'_> {
     }
 
     fn new_data_key(&self, generation: Generation) -> Vec<u8> {
-        let rng = &*self.backups.rng;
-        self.backups.keys.wrap(generation, &DataKey::generate(rng), rng)
+        let rng = &*self.backups.ctx.rng;
+        self.backups.ctx.keys.wrap(generation, &DataKey::generate(rng), rng)
     }
 
     /// The endpoint gets no challenge, so that a restore sends no request. Each delivery still checks
@@ -198,7 +198,7 @@ impl Import<'_> {
             self.check_attachment(creator.user, kind, name)?;
         }
 
-        let rng = &*self.backups.rng;
+        let rng = &*self.backups.ctx.rng;
         let revision = Generation::random(rng);
         let updated_ms = self.now_ms;
         let endpoint = endpoint.encrypt(key, revision, rng);
@@ -531,7 +531,7 @@ impl Definition for exported::Schedule {
             message: Some(message.clone()),
         };
 
-        let encrypt = || message.encrypt(&key, id, &*import.backups.rng);
+        let encrypt = || message.encrypt(&key, id, &*import.backups.ctx.rng);
         let mut schedule = match current {
             Some(Value::Schedule(existing)) => existing.clone(),
             _ => ScheduleInit {

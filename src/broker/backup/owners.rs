@@ -35,7 +35,7 @@ impl Definition for exported::Reservation {
 
         let mut policy = to_policy(current);
         let holder = policy.reservations.get(prefix).map(|it| it.id);
-        let is_deleted = |user| import.backups.catalog.user_by_id(user).is_none();
+        let is_deleted = |user| import.backups.ctx.catalog.user_by_id(user).is_none();
         let replaceable = holder.filter(|user| import.is_restore || is_deleted(*user));
         let owner = import.owner_ref(&self.owner)?;
         reserve(&mut policy, prefix, &owner, replaceable).map_err(to_invalid)?;
@@ -74,7 +74,7 @@ impl Import<'_> {
         object: &T,
         owner: Option<&str>,
     ) -> BrokerResult<()> {
-        let access = &self.backups.access;
+        let access = &self.backups.ctx.access;
         access.check_declaration(self.caller, name, object, owner).map_err(|mut error| {
             if let BrokerError::Owner(OwnerError::Taken { remedy, .. }) = &mut error {
                 *remedy = "set `owner` if you trust that user, or delete it first";
@@ -85,7 +85,7 @@ impl Import<'_> {
 
     /// The users and reservations in the request count, although they may not be written yet.
     fn check_creation<T: Object>(&self, name: &str, id: UserId, owner: &str) -> BrokerResult<()> {
-        let access = &self.backups.access;
+        let access = &self.backups.ctx.access;
         let defined = self.request.users.iter().find(|it| it.name == owner);
         if !defined.and_then(|it| it.can_create).unwrap_or_else(|| access.can_create(id)) {
             return Err(invalid(format!(
@@ -114,14 +114,14 @@ impl Import<'_> {
     ) -> BrokerResult<()> {
         let reservation = self.reservation(kind, name).filter(|_| !self.is_restore);
         let Some((_, holder)) = reservation else { return Ok(()) };
-        let access = &self.backups.access;
+        let access = &self.backups.ctx.access;
         let is_trusted = |owner: UserId| owner == user || access.user_name(owner) == Some(holder);
         access.check_conflict(kind, name, is_trusted).map_err(to_invalid)
     }
 
     /// Returns the reserved prefix that will apply to a name after the import, and its owner's name.
     fn reservation(&self, kind: Kind, name: &str) -> Option<(String, String)> {
-        let access = &self.backups.access;
+        let access = &self.backups.ctx.access;
         let stored = access.with_name_policy(|policy| {
             let (prefix, holder) = find_reservation(policy, kind, name)?;
             Some((prefix.clone(), access.user_name(holder.id).unwrap_or_default()))

@@ -92,12 +92,12 @@ impl Backups {
 
         let parts: [&[u8]; 3] = [b"backup", target.address.kind().as_bytes(), object.as_bytes()];
         let paginator = Paginator::new(&parts);
-        let latest_ms = || self.clock.wall_ms() + 2 * HLC_SKEW_MS_MAX;
+        let latest_ms = || self.ctx.clock.wall_ms() + 2 * HLC_SKEW_MS_MAX;
         let cursor = self.decode_cursor(paginator, cursor)?;
         let (after, until_ms): (Option<Position>, u64) = cursor
             .and_then(|bytes| postcard::from_bytes(&bytes).ok())
             .unwrap_or_else(|| (moved_since_ms.map(first_position), latest_ms()));
-        let bytes_max = self.memory.page_bytes_max().min(PAGE_BYTES_MAX);
+        let bytes_max = self.ctx.memory.page_bytes_max().min(PAGE_BYTES_MAX);
         let options = ExportOptions { after, only_keyed: moved_since_ms.is_some(), bytes_max };
 
         // A purge may finish during the read, so its boundary is looked up first.
@@ -107,7 +107,7 @@ impl Backups {
         omit_purged(&mut page, &boundaries);
 
         let bytes: usize = page.items.iter().map(|it| it.content.memory_size()).sum();
-        let account = self.memory.user_account(caller.user, caller.origin.address);
+        let account = self.ctx.memory.user_account(caller.user, caller.origin.address);
         // The page is in memory already, and users who fill the pool must not fail a backup.
         let mut memory = account.empty_reservation();
         memory.set(2 * bytes);
@@ -125,7 +125,8 @@ impl Backups {
                 next = next.max(first_position(latest_ms()));
             }
             let cursor = postcard::to_stdvec(&(Some(next), until_ms));
-            paginator.encode_cursor(&self.keys, &cursor.expect("a position is always serializable"))
+            paginator
+                .encode_cursor(&self.ctx.keys, &cursor.expect("a position is always serializable"))
         });
 
         let record = &target.record;
@@ -133,7 +134,7 @@ impl Backups {
             .queue()
             .map(|it| it.owner)
             .or(record.topic().map(|it| it.owner))
-            .and_then(|id| self.access.user_name(id));
+            .and_then(|id| self.ctx.access.user_name(id));
         Ok(MessagePage { messages, next, owner, bytes, memory: Arc::new(memory) })
     }
 
@@ -208,7 +209,7 @@ impl Backups {
 
     /// Finds a queue or topic by its latest record.
     async fn resolve(&self, caller: &Caller, name: ParentName<'_>) -> BrokerResult<Target> {
-        self.access.confirm_admin(caller).await?;
+        self.ctx.access.confirm_admin(caller).await?;
 
         let (key, address, not_found) = match name {
             ParentName::Queue(name) => {
@@ -219,9 +220,9 @@ impl Backups {
             }
         };
 
-        self.records.confirm(&key).await?;
+        self.ctx.records.confirm(&key).await?;
         let record =
-            self.catalog.get(&key).filter(|it| exists(it)).ok_or_else(|| not_found.clone())?;
+            self.ctx.catalog.get(&key).filter(|it| exists(it)).ok_or_else(|| not_found.clone())?;
 
         let stream = match &record.value {
             Value::Queue(queue) => self.lookup.stream_ref(&record, queue)?,
@@ -238,7 +239,7 @@ impl Backups {
             boundaries.insert(SubscriptionId::QUEUE, purge.boundary);
         }
 
-        for (_, record) in self.catalog.subscriptions_of(target.record.generation) {
+        for (_, record) in self.ctx.catalog.subscriptions_of(target.record.generation) {
             let id = SubscriptionId::from_generation(record.generation);
             boundaries.extend(record.unfinished_purge().map(|purge| (id, purge.boundary)));
         }
@@ -246,7 +247,7 @@ impl Backups {
     }
 
     fn subscriptions(&self, target: &Target) -> Subscriptions {
-        let subscriptions = self.catalog.subscriptions_of(target.record.generation);
+        let subscriptions = self.ctx.catalog.subscriptions_of(target.record.generation);
         let entry = |(key, record): &(RecordKey, Arc<Record>)| {
             let (_, name) = key_name(key).split_once('/')?;
             Some((name.to_owned(), SubscriptionId::from_generation(record.generation)))
@@ -286,7 +287,7 @@ impl Backups {
         }
 
         let key = subscription_set_key(target.record.generation);
-        self.records.confirm(&key).await?;
+        self.ctx.records.confirm(&key).await?;
 
         let mut subscriptions = self.subscriptions(target);
         let is_known = |delivery: &Delivery| {
@@ -297,7 +298,7 @@ impl Backups {
             subscriptions = self.subscriptions(target);
         }
 
-        let record = self.catalog.get(&key);
+        let record = self.ctx.catalog.get(&key);
         let Some(Value::SubscriptionSet(set)) = record.as_ref().map(|it| &it.value) else {
             return Ok((0, Subscriptions::new()));
         };
@@ -309,7 +310,7 @@ impl Backups {
     /// ones count toward the source's stats.
     fn link_from(&self, source: &str, target: &Target) -> LinkId {
         let kind = if source.contains('/') { Kind::Subscription } else { Kind::Queue };
-        let record = self.catalog.live(&RecordKey::new(kind, source));
+        let record = self.ctx.catalog.live(&RecordKey::new(kind, source));
         let generation = record.as_ref().map_or(Generation([0; 16]), |it| it.generation);
         let (stream, reader) = match record.as_ref().and_then(|it| it.subscription()) {
             Some(subscription) => (subscription.topic, SubscriptionId::from_generation(generation)),
@@ -363,7 +364,7 @@ impl Backups {
             readers.insert(reader, state);
         }
 
-        let user = self.catalog.live(&RecordKey::new(Kind::User, sender.as_str()));
+        let user = self.ctx.catalog.live(&RecordKey::new(Kind::User, sender.as_str()));
         let id = user.and_then(|it| Some(it.user()?.id)).unwrap_or(UserId([0; 16]));
         Ok(RestoredMessage {
             position: (Hlc { wall_ms, logical, node: NodeId(0) }, dot),

@@ -98,7 +98,7 @@ impl Import<'_> {
         let text = definition.oidc_subject.as_deref().unwrap_or_default();
         let subject = parse_hex::<SUBJECT_HASH_BYTES>("oidc_subject", text).map_err(invalid)?;
 
-        if let Some((other, _)) = self.backups.catalog.user_by_id_prefix(&subject) {
+        if let Some((other, _)) = self.backups.ctx.catalog.user_by_id_prefix(&subject) {
             return Err(invalid(format!("user `{other}` has the same subject; delete that user")));
         }
         Ok(subject)
@@ -126,7 +126,7 @@ impl Definition for exported::User {
             return Ok(current.clone());
         }
 
-        let mut user = User::new(UserId::random(&*import.backups.rng), import.now_ms);
+        let mut user = User::new(UserId::random(&*import.backups.ctx.rng), import.now_ms);
         user.is_creation_denied = self.can_create == Some(false);
         if is_oidc_username(&self.name) {
             let subject = import.unused_subject(self)?;
@@ -207,7 +207,7 @@ impl Definition for exported::ApiKey {
         let backups = import.backups;
         let user = import.user_id(&self.user)?;
         let epoch =
-            backups.catalog.user_by_id(user).and_then(|(_, it)| Some(it.user()?.keys_epoch));
+            backups.ctx.catalog.user_by_id(user).and_then(|(_, it)| Some(it.user()?.keys_epoch));
 
         check_range("the length of `name`", self.name.chars().count(), 1..=TEXT_CHARS_MAX as u64)?;
         check_times([Some(self.created_at_ms), self.expires_at_ms]).map_err(invalid)?;
@@ -229,7 +229,7 @@ impl Definition for exported::ApiKey {
                 scopes: self.scopes.as_ref().map(to_scopes).transpose()?,
                 epoch: epoch.unwrap_or(0),
                 names: self.names.clone().map(to_limits),
-                signing_secret: backups.keys.wrap(id, &secret, &*backups.rng),
+                signing_secret: backups.ctx.keys.wrap(id, &secret, &*backups.ctx.rng),
             }
             .build()
         }))

@@ -75,7 +75,7 @@ impl ClusterControl {
             return Err(AdmissionError::NoGossip);
         }
 
-        let confirmed = self.registers.confirm(&RecordKey::layout()).await;
+        let confirmed = self.ctx.registers.confirm(&RecordKey::layout()).await;
         let active = layouts.current();
         if active.layout.former_members.contains(&node) {
             return Err(AdmissionError::Removed);

@@ -103,7 +103,7 @@ impl ClusterControl {
     /// `Forbidden`.
     #[boxed]
     pub async fn layout(&self, caller: &Caller) -> BrokerResult<LayoutState> {
-        self.access.confirm_admin(caller).await?;
+        self.ctx.access.confirm_admin(caller).await?;
         let active = self.coordinator.layouts().current();
 
         let change = active.layout.change.as_ref().map(|change| {
@@ -127,7 +127,7 @@ impl ClusterControl {
         let node = request.command.node().to_string();
         caller.origin.audit.set_object("node", &node);
         caller.audit_attempt(&request.audit_detail());
-        self.access.confirm_admin(caller).await?;
+        self.ctx.access.confirm_admin(caller).await?;
 
         let result = self.submit_change(request).await;
         if change_outcome(&result).is_some() {
@@ -159,11 +159,11 @@ impl ClusterControl {
     ) -> BrokerResult<Option<(ChangeState, bool)>> {
         let ChangeRequest { command, accept_loss, is_dry_run } = request;
         let key = RecordKey::layout();
-        self.registers.confirm(&key).await.map_err(|error| map_layout_error(&error))?;
+        self.ctx.registers.confirm(&key).await.map_err(|error| map_layout_error(&error))?;
 
         // Read the record version before the layout, so that any later layout change causes a
         // conflict.
-        let version = self.catalog.get(&key).map_or(0, |record| record.version);
+        let version = self.ctx.catalog.get(&key).map_or(0, |record| record.version);
         let active = self.coordinator.layouts().current();
 
         let command = self.with_zone(command);
@@ -192,7 +192,7 @@ impl ClusterControl {
             state: RecordState::Live,
             value: Value::Layout(next),
         };
-        match self.registers.change(key, version, draft).await {
+        match self.ctx.registers.change(key, version, draft).await {
             Ok(_) => Ok(Some((state, true))),
             Err(ChangeError::Conflict(_)) => Ok(None),
             Err(error) => Err(map_layout_error(&error)),
@@ -271,6 +271,7 @@ impl ClusterControl {
         }
 
         let mut at_risk: BTreeSet<String> = self
+            .ctx
             .catalog
             .replication_factors()
             .into_iter()
@@ -288,7 +289,7 @@ impl ClusterControl {
 
     /// Returns the name of a stream as reported to operators, such as `queues/orders`.
     pub(super) fn stream_path(&self, stream: Generation) -> Option<String> {
-        tertulia_replication::replica::settings::path(&self.catalog, stream)
+        tertulia_replication::replica::settings::path(&self.ctx.catalog, stream)
     }
 
     /// Rejects a new node that is not discovered within [`DISCOVERY_TIMEOUT`], because its id is

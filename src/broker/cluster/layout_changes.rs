@@ -110,7 +110,8 @@ impl ClusterControl {
         self.drop_unassigned_data(active).await?;
 
         let layouts = self.coordinator.layouts();
-        self.registers
+        self.ctx
+            .registers
             .mark_rejoin_cleanup_done(layouts, rejoin_version)
             .await
             .map_err(|error| error.to_string())
@@ -126,14 +127,16 @@ impl ClusterControl {
         let layouts = self.coordinator.layouts();
         if !active.is_change_cleanup_done {
             self.drop_unassigned_data(active).await?;
-            self.registers
+            self.ctx
+                .registers
                 .mark_change_cleanup_done(layouts, change.start_version)
                 .await
                 .map_err(|error| error.to_string())?;
         }
 
         self.copy_replicas(active, change.phase).await?;
-        self.registers
+        self.ctx
+            .registers
             .mark_copied(layouts, active.layout.version)
             .await
             .map_err(|error| error.to_string())
@@ -144,9 +147,9 @@ impl ClusterControl {
         // A queue whose local record is corrupt may also have to be dropped, so first fetch such
         // records from the acceptors.
         let is_single_node = self.coordinator.layouts().is_single_node();
-        let is_missing = |key: &&RecordKey| !is_single_node && self.catalog.get(key).is_none();
-        for key in self.catalog.corrupt_keys().iter().filter(is_missing) {
-            self.registers.confirm(key).await.map_err(|error| error.to_string())?;
+        let is_missing = |key: &&RecordKey| !is_single_node && self.ctx.catalog.get(key).is_none();
+        for key in self.ctx.catalog.corrupt_keys().iter().filter(is_missing) {
+            self.ctx.registers.confirm(key).await.map_err(|error| error.to_string())?;
         }
 
         if !self.coordinator.layouts().has_finished_old_requests() {
@@ -156,7 +159,7 @@ impl ClusterControl {
         }
 
         let streams = self.repairer.drop_moved_streams(active).await?;
-        self.registers.remove_stale_votes().await.map_err(|error| error.to_string())?;
+        self.ctx.registers.remove_stale_votes().await.map_err(|error| error.to_string())?;
         tracing::debug!(
             version = active.layout.version,
             streams,
@@ -220,7 +223,7 @@ impl ClusterControl {
         let mut responding = BTreeSet::new();
         for node in active.layout.member_ids() {
             let is_local = node == self.cluster.node;
-            if is_local || self.registers.copy_votes_from(node, active.id).await.is_ok() {
+            if is_local || self.ctx.registers.copy_votes_from(node, active.id).await.is_ok() {
                 responding.insert(node);
             }
         }
@@ -230,7 +233,7 @@ impl ClusterControl {
     /// Copies all streams assigned to this node, and reports how many remain as it goes. Returns
     /// whether all were copied.
     async fn copy_assigned_streams(&self, responding: &BTreeSet<NodeId>) -> bool {
-        let mut remaining = self.catalog.streams();
+        let mut remaining = self.ctx.catalog.streams();
         let lacks_secret = |stream: &Generation| {
             self.coordinator.find_stream(*stream).is_none() && self.coordinator.has_record(*stream)
         };
@@ -399,8 +402,8 @@ impl ClusterControl {
     ) -> Result<(), String> {
         let key = RecordKey::layout();
         for _ in 0..UPDATE_ATTEMPTS_MAX {
-            self.registers.confirm(&key).await.map_err(|error| error.to_string())?;
-            let Some(record) = self.catalog.get(&key) else { break };
+            self.ctx.registers.confirm(&key).await.map_err(|error| error.to_string())?;
+            let Some(record) = self.ctx.catalog.get(&key) else { break };
             let Value::Layout(layout) = &record.value else { break };
 
             let next = Some(layout).filter(|layout| layout.version == version).and_then(&update);
@@ -411,7 +414,7 @@ impl ClusterControl {
                 state: RecordState::Live,
                 value: Value::Layout(next),
             };
-            match self.registers.change(key.clone(), record.version, draft).await {
+            match self.ctx.registers.change(key.clone(), record.version, draft).await {
                 Ok(_) => return Ok(()),
                 Err(ChangeError::Conflict(_)) => {}
                 Err(error) => return Err(error.to_string()),

@@ -14,7 +14,7 @@ impl ClusterControl {
     #[boxed]
     pub async fn state_for(&self, caller: &Caller) -> ClusterState {
         let mut state = self.state().await;
-        if self.access.is_admin(caller) {
+        if self.ctx.access.is_admin(caller) {
             let nodes = state.members.iter();
             let queries: Vec<_> = nodes.map(|node| self.describe_losses(node)).collect();
             state.problems.extend(join_all(queries).await.into_iter().flatten());
@@ -37,7 +37,7 @@ impl ClusterControl {
     /// `Forbidden`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn clear_losses(&self, caller: &Caller) -> BrokerResult<()> {
-        self.access.confirm_admin(caller).await?;
+        self.ctx.access.confirm_admin(caller).await?;
 
         let mut calls = Vec::new();
         for NodeState { node, health, .. } in self.state().await.members {

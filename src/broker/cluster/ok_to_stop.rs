@@ -35,7 +35,7 @@ impl ClusterControl {
     /// `Forbidden`, or `NodeNotFound`.
     #[boxed]
     pub async fn stop_impact(&self, caller: &Caller, node: NodeId) -> BrokerResult<StopImpact> {
-        self.access.confirm_admin(caller).await?;
+        self.ctx.access.confirm_admin(caller).await?;
 
         let mut others = self.coordinator.layouts().current().layout.participants();
         if !others.remove(&node) && !self.is_known_non_member(node) {
@@ -65,7 +65,7 @@ impl ClusterControl {
 
     fn unavailable(&self, placement: &Placement, remaining: &Remaining) -> Vec<String> {
         let mut names = Vec::new();
-        for (stream, factor) in self.catalog.replication_factors() {
+        for (stream, factor) in self.ctx.catalog.replication_factors() {
             if remaining.lacks_quorum(placement.view_of(stream, factor), Some(stream)) {
                 names.extend(self.stream_path(stream));
             }

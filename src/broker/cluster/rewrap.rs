@@ -61,7 +61,7 @@ impl ClusterControl {
 
     /// Counts the records that need an old secret, and rewraps some. Returns whether it tried to.
     async fn rewrap_batch(&self) -> Result<bool, String> {
-        let first = self.keys.id();
+        let first = self.ctx.keys.id();
         let reports = self.secret_reports();
 
         // Rewrap only once every node has the same secret first. A member that is offline may lack
@@ -71,7 +71,7 @@ impl ClusterControl {
         });
         let may_rewrap = is_unanimous || !rule_on(Rule::RewrapRequiresAllMembers);
 
-        let mut records = self.catalog.with_wrapped_key(|record| self.needs_old_secret(record));
+        let mut records = self.ctx.catalog.with_wrapped_key(|record| self.needs_old_secret(record));
         if may_rewrap && records.is_empty() {
             return self.complete_old_changes().await.map_err(|error| error.to_string());
         }
@@ -86,7 +86,7 @@ impl ClusterControl {
         }
 
         // Start at a random record, so that records that keep failing do not block the others.
-        let start = self.rng.below(records.len() as u64) as usize;
+        let start = self.ctx.rng.below(records.len() as u64) as usize;
         records.rotate_left(start);
         records.truncate(BATCH_MAX);
         let changes: Vec<_> =
@@ -110,23 +110,23 @@ impl ClusterControl {
         records: &mut Vec<(RecordKey, Arc<Record>)>,
         reports: &[NodeSecrets],
     ) {
-        let ids = self.keys.ids();
+        let ids = self.ctx.keys.ids();
         let is_member = self.coordinator.layouts().current().layout.is_member(self.cluster.node);
         if is_member && reports.iter().flat_map(|(_, report)| report).all(|it| it.ids == ids) {
             records.retain(|(key, record)| {
-                self.registers.is_cleanup_owner(key) || self.is_expired_key(record, 0)
+                self.ctx.registers.is_cleanup_owner(key) || self.is_expired_key(record, 0)
             });
         }
     }
 
     fn needs_old_secret(&self, record: &Record) -> bool {
-        required_secret(record).is_some_and(|id| id != self.keys.id())
+        required_secret(record).is_some_and(|id| id != self.ctx.keys.id())
     }
 
     /// Returns whether a record is an API key that expired at least `age_ms` ago.
     fn is_expired_key(&self, record: &Record, age_ms: u64) -> bool {
         let expiry_ms = record.api_key().and_then(|key| key.expires_ms);
-        expiry_ms.is_some_and(|ms| ms.saturating_add(age_ms) <= self.clock.wall_ms())
+        expiry_ms.is_some_and(|ms| ms.saturating_add(age_ms) <= self.ctx.clock.wall_ms())
     }
 
     /// Replaces a record's wrapped key by compare-and-swap. If the record has changed, the next run
@@ -140,19 +140,19 @@ impl ClusterControl {
 
         let result = if self.is_expired_key(record, CREDENTIAL_GC_DELAY_MS) {
             // The key is due for deletion. If this node missed that, its acceptors have forgotten it.
-            self.registers.remove_record(key).await
+            self.ctx.registers.remove_record(key).await
         } else if state == RecordState::Live {
             let wrapped = record.wrapped_key().unwrap_or_default();
-            let Some(data_key) = self.keys.unwrap(generation, wrapped) else {
+            let Some(data_key) = self.ctx.keys.unwrap(generation, wrapped) else {
                 return Err(format!("cannot rewrap {name}: this node does not list its secret"));
             };
-            let wrapped = self.keys.wrap(generation, &data_key, &*self.rng);
+            let wrapped = self.ctx.keys.wrap(generation, &data_key, &*self.ctx.rng);
             let value = record.value.clone().with_wrapped_key(wrapped);
             let draft = Draft { generation, state, value };
-            self.registers.change(key.clone(), version, draft).await.map(|_| ())
+            self.ctx.registers.change(key.clone(), version, draft).await.map(|_| ())
         } else {
             // The deletion frees the record or makes it live again, so only check for its result.
-            self.registers.confirm(key).await
+            self.ctx.registers.confirm(key).await
         };
 
         match result {
@@ -173,16 +173,17 @@ impl ClusterControl {
             return Ok(false);
         }
 
-        let mut records = self.registers.undecided(&Kind::WITH_WRAPPED_KEY).await?;
+        let mut records = self.ctx.registers.undecided(&Kind::WITH_WRAPPED_KEY).await?;
         // Read the catalog again, because a record may have been decided in the meantime.
-        let decided = self.catalog.with_wrapped_key(|record| self.needs_old_secret(record)).len();
+        let decided =
+            self.ctx.catalog.with_wrapped_key(|record| self.needs_old_secret(record)).len();
         let counts_votes = rule_on(Rule::UndecidedVotesNeedTheirSecret);
         records.retain(|(_, record)| counts_votes && self.needs_old_secret(record));
         let count = decided + records.len();
         self.report_old_records(count, count == 0);
 
         for (key, _) in records.into_iter().take(BATCH_MAX) {
-            self.registers.complete_change(&key).await?;
+            self.ctx.registers.complete_change(&key).await?;
         }
         Ok(count > 0)
     }
@@ -212,8 +213,8 @@ mod tests {
         let before = created.unwrap().1;
         let cluster = &broker.cluster;
         let key = RecordKey::new(Kind::ApiKey, before.id.0);
-        cluster.rewrap(&key, &cluster.catalog.live(&key).unwrap()).await.unwrap();
-        let record = cluster.catalog.live(&key).unwrap();
+        cluster.rewrap(&key, &cluster.ctx.catalog.live(&key).unwrap()).await.unwrap();
+        let record = cluster.ctx.catalog.live(&key).unwrap();
         let after = record.api_key().unwrap();
         assert_ne!(after.signing_secret, before.signing_secret);
         let secrets =
@@ -222,6 +223,6 @@ mod tests {
 
         clock.advance_ms(600_000 + CREDENTIAL_GC_DELAY_MS);
         cluster.rewrap(&key, &record).await.unwrap();
-        assert!(cluster.catalog.get(&key).is_none());
+        assert!(cluster.ctx.catalog.get(&key).is_none());
     }
 }

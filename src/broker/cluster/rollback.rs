@@ -79,7 +79,7 @@ impl ClusterControl {
         }
 
         let factors: BTreeSet<usize> =
-            self.catalog.replication_factors().into_iter().map(|(_, factor)| factor).collect();
+            self.ctx.catalog.replication_factors().into_iter().map(|(_, factor)| factor).collect();
         let stream_views = factors.into_iter().flat_map(|factor| active.placement.views(factor));
         let is_view_blocked =
             |view: View| !is_quorum(&view, &up_nodes) && is_quorum(&view.old_set_only(), &up_nodes);

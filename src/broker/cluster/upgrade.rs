@@ -43,8 +43,12 @@ impl ClusterControl {
     /// `Forbidden`, `UpgradeBlocked`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn upgrade(&self, caller: &Caller) -> BrokerResult<Upgrade> {
-        self.access.confirm_admin(caller).await?;
-        self.registers.confirm(&RecordKey::layout()).await.map_err(|it| map_layout_error(&it))?;
+        self.ctx.access.confirm_admin(caller).await?;
+        self.ctx
+            .registers
+            .confirm(&RecordKey::layout())
+            .await
+            .map_err(|it| map_layout_error(&it))?;
 
         let members = self.coordinator.layouts().current().layout.participants();
         // This node has to support the level too, even if it is not a member.

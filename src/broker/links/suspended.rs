@@ -49,7 +49,7 @@ impl Links {
     /// Returns whether a subscription is live and not paused, but suspended.
     fn is_suspended(&self, subscription: Generation) -> bool {
         let reason = || {
-            let (key, record) = self.catalog.subscription_by_generation(subscription)?;
+            let (key, record) = self.ctx.catalog.subscription_by_generation(subscription)?;
             let is_live = record.state == RecordState::Live;
             let value = record.subscription().filter(|sub| is_live && !sub.config.paused)?;
             let (topic, _) = key_name(&key).split_once('/')?;

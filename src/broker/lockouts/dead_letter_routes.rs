@@ -15,13 +15,13 @@ pub(super) const ROUTE_KIND: &str = "dead_letter_route";
 impl Lockouts {
     /// Returns the routes of the queues and subscriptions whose settings the user can change.
     pub(super) fn dead_letter_routes(&self, account: &Account) -> Vec<WorkItem> {
-        let found = self.catalog.user_by_id(account.id);
+        let found = self.ctx.catalog.user_by_id(account.id);
         let Some(user) = found.as_ref().and_then(|(_, it)| it.user()) else { return Vec::new() };
 
         let has_route = |_: &RecordKey, it: &Record| DeadLetterRoute::target_name(it).is_some();
         [Kind::Queue, Kind::Subscription]
             .into_iter()
-            .flat_map(|kind| self.catalog.page(kind, b"", None, usize::MAX, &has_route))
+            .flat_map(|kind| self.ctx.catalog.page(kind, b"", None, usize::MAX, &has_route))
             .filter_map(|(key, record)| self.describe_route(user, &key, &record))
             .collect()
     }
@@ -30,7 +30,8 @@ impl Lockouts {
     fn describe_route(&self, user: &User, key: &RecordKey, record: &Record) -> Option<WorkItem> {
         // The permissions in an OIDC token are not stored, so its user may have set any route.
         let may_set_any = user.admin || user.is_oidc();
-        let can_manage = |queue| self.access.holds(user, key_name(key), queue, Permission::Manage);
+        let can_manage =
+            |queue| self.ctx.access.holds(user, key_name(key), queue, Permission::Manage);
         let updated_ms = match &record.value {
             Value::Queue(queue) if may_set_any || can_manage(queue) => queue.updated_ms,
             Value::Subscription(sub) if may_set_any || sub.owner == user.id => sub.updated_ms,

@@ -100,10 +100,10 @@ impl Lockouts {
         let limit = page_limit(limit)?;
         let parts: [&[u8]; 2] = [b"related-grants", &account.id.0];
         let paginator = Paginator::new(&parts);
-        let after = paginator.decode_cursor(&self.keys, cursor)?.unwrap_or_default();
+        let after = paginator.decode_cursor(&self.ctx.keys, cursor)?.unwrap_or_default();
 
         let found = run_cpu_bound(usize::MAX, || self.find_grants(account, &after, limit + 1));
-        let page = paginator.page(&self.keys, found, limit, |(key, _)| key.clone());
+        let page = paginator.page(&self.ctx.keys, found, limit, |(key, _)| key.clone());
         Ok(Page { items: page.items.into_iter().map(|(_, it)| it).collect(), next: page.next })
     }
 
@@ -116,7 +116,7 @@ impl Lockouts {
     ) -> Vec<(Vec<u8>, RelatedGrant)> {
         let records = [Kind::User, Kind::Queue, Kind::Topic]
             .into_iter()
-            .flat_map(|kind| self.catalog.page(kind, b"", None, usize::MAX, &|_, _| true));
+            .flat_map(|kind| self.ctx.catalog.page(kind, b"", None, usize::MAX, &|_, _| true));
 
         let mut found = BTreeMap::new();
         for (key, record) in records {
@@ -135,12 +135,12 @@ impl Lockouts {
     /// Returns `None` if the grantee was deleted.
     fn describe_grant(&self, stored: &StoredGrant<'_>) -> Option<RelatedGrant> {
         if let Grantee::User(id) = stored.grantee {
-            self.catalog.user_by_id(id)?;
+            self.ctx.catalog.user_by_id(id)?;
         }
         Some(RelatedGrant {
             kind: stored.kind,
             name: stored.name.to_owned(),
-            owner: self.access.user_name(stored.owner).unwrap_or_default(),
+            owner: self.ctx.access.user_name(stored.owner).unwrap_or_default(),
             grant: stored.grant.clone(),
         })
     }

@@ -131,17 +131,17 @@ impl Lockouts {
         // Confirm the API key, so that one that this node does not know yet is not taken for a
         // revoked one.
         if let Some(CredentialId::ApiKey(id)) = found.key_holder().map(|it| it.credential) {
-            self.records.confirm(&RecordKey::new(Kind::ApiKey, id.0)).await?;
+            self.ctx.records.confirm(&RecordKey::new(Kind::ApiKey, id.0)).await?;
         }
 
         let rule = |latest: Option<&Arc<Record>>| {
-            self.access.require_admin(caller)?;
+            self.ctx.access.require_admin(caller)?;
             let item = found.reread(&account, latest).ok_or(BrokerError::WorkNotFound)?;
             self.resume_step(caller, &account, item)
         };
         let related = [user_key(&account.name)];
-        self.records.update_audited(caller, &found.key, &related, rule).await?;
-        self.records.wait_until_propagated(&found.key).await
+        self.ctx.records.update_audited(caller, &found.key, &related, rule).await?;
+        self.ctx.records.wait_until_propagated(&found.key).await
     }
 
     fn resume_step(
@@ -150,7 +150,8 @@ impl Lockouts {
         account: &Account,
         item: StoredItem,
     ) -> BrokerResult<Step> {
-        let (_, record) = self.catalog.user_by_id(account.id).ok_or(BrokerError::UserNotFound)?;
+        let (_, record) =
+            self.ctx.catalog.user_by_id(account.id).ok_or(BrokerError::UserNotFound)?;
         let user = record.user().filter(|it| !it.disabled).ok_or(BrokerError::UserDisabled)?;
         if !self.awaits_review(caller, &item) {
             return Ok(Step::Keep(item.record));
@@ -174,18 +175,18 @@ impl Lockouts {
     }
 
     fn awaits_review(&self, caller: &Caller, item: &StoredItem) -> bool {
-        self.access.has_suspended(&item.record, item.kind)
+        self.ctx.access.has_suspended(&item.record, item.kind)
             || item.key_holder().is_some_and(|creator| self.is_revoked(caller, creator))
     }
 
     fn is_revoked(&self, caller: &Caller, creator: &TaskCreator) -> bool {
-        self.access.task_caller(creator, &caller.origin).is_none()
+        self.ctx.access.task_caller(creator, &caller.origin).is_none()
     }
 
     fn items_of(&self, account: &Account) -> Vec<StoredItem> {
         let mut items = Vec::new();
         for kind in WorkKind::ALL {
-            let records = self.access.work_records(kind).into_iter();
+            let records = self.ctx.access.work_records(kind).into_iter();
             items.extend(records.filter_map(|(key, it)| StoredItem::of(account, kind, key, it)));
         }
         items
@@ -223,7 +224,7 @@ impl Lockouts {
 
         let mut items = self.dead_letter_routes(account);
         items.extend(self.items_of(account).iter().filter_map(|it| self.describe(caller, it)));
-        Paginator::new(&parts).sort_and_page(&self.keys, items, cursor, limit, sort_key)
+        Paginator::new(&parts).sort_and_page(&self.ctx.keys, items, cursor, limit, sort_key)
     }
 
     fn describe(&self, caller: &Caller, item: &StoredItem) -> Option<WorkItem> {
@@ -252,7 +253,7 @@ impl Lockouts {
     /// Returns `None` if the webhook's topic is being deleted.
     fn webhook_url(&self, record: &Record) -> Option<String> {
         let generation = record.subscription().map_or(record.generation, |it| it.topic);
-        let parent = self.catalog.stream_record(generation)?;
+        let parent = self.ctx.catalog.stream_record(generation)?;
         let stream = self.lookup.live_stream(&parent)?;
         Endpoint::decrypt(&stream.key, record.webhook()?).ok().map(|it| it.url)
     }

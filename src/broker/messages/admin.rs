@@ -8,13 +8,12 @@ use super::saturating_i64;
 use super::send::{DELAY_MS_MAX, DELAY_TOO_LONG, Due};
 use super::settle::{SettleStatus, Settlement, Settler};
 use super::sources::{Source, SourceInfo, Sources};
+use crate::access::Context;
 use crate::objects::deletions::Deletions;
-use crate::records::Records;
 use crate::{Action, BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, ReleaseOutcome};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::limits::REDRIVE_BATCH_MAX;
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::record::Permission;
@@ -42,6 +41,7 @@ pub struct RescheduledMessage {
 
 /// Changes or deletes messages for a caller who manages their source and holds no receipt.
 pub struct MessageAdmin {
+    ctx: Context,
     deletions: Arc<Deletions>,
     errors: ErrorTranslator,
     sources: Arc<Sources>,
@@ -52,21 +52,20 @@ pub struct MessageAdmin {
     mover: Arc<Mover>,
     retrier: Arc<Retrier>,
     receipts: Arc<ReceiptCipher>,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
 }
 
 impl MessageAdmin {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
         deletions: &Arc<Deletions>,
         sources: &Arc<Sources>,
         settler: &Arc<Settler>,
     ) -> Self {
         Self {
+            ctx: ctx.clone(),
             deletions: deletions.clone(),
-            errors: ErrorTranslator::new(records),
+            errors: ErrorTranslator::new(&ctx.records),
             sources: sources.clone(),
             settler: settler.clone(),
             leases: deps.replication.operations.leases.clone(),
@@ -75,8 +74,6 @@ impl MessageAdmin {
             mover: deps.replication.operations.mover.clone(),
             retrier: deps.replication.operations.retrier.clone(),
             receipts: deps.receipts.clone(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
         }
     }
 
@@ -116,7 +113,7 @@ impl MessageAdmin {
                 return Err(BrokerError::NotDelayed);
             }
 
-            let now_ms = self.clock.wall_ms();
+            let now_ms = self.ctx.clock.wall_ms();
             let delay_ms = new_delay_ms(&snapshot, due, now_ms)?;
             if delay_ms > 0 {
                 self.sources.authorize_delay(caller, Source::Queue(queue)).await?;
@@ -139,7 +136,7 @@ impl MessageAdmin {
                 moves::RescheduleOutcome::Busy => {}
             }
 
-            tokio::time::sleep(self.rng.duration_below(RESCHEDULE_BACKOFF_MAX)).await;
+            tokio::time::sleep(self.ctx.rng.duration_below(RESCHEDULE_BACKOFF_MAX)).await;
         }
         Err(BrokerError::Overloaded {
             reason: "another request is moving or rescheduling the message; retry later",
@@ -209,7 +206,7 @@ impl MessageAdmin {
             }
         };
 
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         let result = self.retrier.retry(&info.stream, info.reader, dots, max, now_ms).await;
         let result = self.errors.translate_result(&info.address, result).await?;
 

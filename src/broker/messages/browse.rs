@@ -3,13 +3,12 @@
 use super::replica_errors::ErrorTranslator;
 use super::reserve_memory;
 use super::sources::{Source, SourceInfo, Sources};
+use crate::access::Context;
 use crate::cursors::{Paginator, page_limit};
-use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Page};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::Clock;
-use tertulia_base::memory::{Memory, Reservation};
+use tertulia_base::memory::Reservation;
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::message::envelope::{Content, DeadLetterReason};
 use tertulia_protocol::record::Permission;
@@ -17,7 +16,6 @@ pub use tertulia_protocol::stream::MessageStatus;
 use tertulia_protocol::stream::{MessageId, MessageState, Position};
 use tertulia_replication::operations::admin::browse::{BrowseOptions, Browser, MessageSnapshot};
 use tertulia_replication::operations::admin::history::HistoryReader;
-use tertulia_security::Keys;
 
 #[derive(Clone, Debug)]
 pub struct BrowsedMessage {
@@ -55,25 +53,21 @@ pub struct BrowsedMessage {
 
 /// Lists and reads messages without leasing them.
 pub struct Browsing {
+    ctx: Context,
     errors: ErrorTranslator,
     sources: Arc<Sources>,
     browser: Arc<Browser>,
     history: Arc<HistoryReader>,
-    keys: Arc<Keys>,
-    clock: Arc<dyn Clock>,
-    memory: Memory,
 }
 
 impl Browsing {
-    pub(crate) fn new(deps: &BrokerDeps, records: &Arc<Records>, sources: &Arc<Sources>) -> Self {
+    pub(crate) fn new(ctx: &Context, deps: &BrokerDeps, sources: &Arc<Sources>) -> Self {
         Self {
-            errors: ErrorTranslator::new(records),
+            ctx: ctx.clone(),
+            errors: ErrorTranslator::new(&ctx.records),
             sources: sources.clone(),
             browser: deps.replication.operations.browser.clone(),
             history: deps.replication.operations.history.clone(),
-            keys: deps.keys.clone(),
-            clock: deps.clock.clone(),
-            memory: deps.memory.clone(),
         }
     }
 
@@ -103,16 +97,16 @@ impl Browsing {
         let options = BrowseOptions {
             state,
             only_dead_letters: false,
-            after: paginator.decode_cursor(&self.keys, cursor)?.and_then(decode),
+            after: paginator.decode_cursor(&self.ctx.keys, cursor)?.and_then(decode),
             limit,
-            bytes_max: self.memory.page_bytes_max(),
+            bytes_max: self.ctx.memory.page_bytes_max(),
         };
         let browsed =
             self.browser.browse(&info.stream, info.reader, options, info.retention_ms).await;
         let page = self.errors.translate_result(&info.address, browsed).await?;
 
         let memory = reserve_memory(
-            &self.memory,
+            &self.ctx.memory,
             caller,
             page.items.iter().map(|snapshot| &snapshot.content),
         )?;
@@ -124,7 +118,8 @@ impl Browsing {
         let encode = |position: Position| {
             postcard::to_stdvec(&position).expect("a position is always serializable")
         };
-        let next = page.next.map(|position| paginator.encode_cursor(&self.keys, &encode(position)));
+        let next =
+            page.next.map(|position| paginator.encode_cursor(&self.ctx.keys, &encode(position)));
         Ok(Page { items: items.collect(), next })
     }
 
@@ -144,7 +139,7 @@ impl Browsing {
         let found = self.browser.find(&info.stream, info.reader, id, info.retention_ms).await;
         let snapshot = self.errors.translate_result(&info.address, found).await?;
         let memory = reserve_memory(
-            &self.memory,
+            &self.ctx.memory,
             caller,
             snapshot.iter().map(|snapshot| &snapshot.content),
         )?;
@@ -179,7 +174,7 @@ impl Browsing {
         let state = snapshot.status?;
         caller.redact_content(&mut snapshot.content);
         let explanation = explain(&snapshot, info);
-        let wall_ms = self.clock.wall_ms();
+        let wall_ms = self.ctx.clock.wall_ms();
 
         let local_dead_letter = snapshot.dead_letter.map(|record| {
             info.dead_letter_info(record, snapshot.last_error.clone(), &snapshot.content)

@@ -18,6 +18,7 @@ use super::receipts::Receipt;
 use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, Receiver};
 use super::sources::{SourceInfo, SourceName, Sources};
 use super::{account, saturating_i32};
+use crate::access::Context;
 use crate::objects::deletions::Deletions;
 use crate::objects::idle::IdleExpiry;
 use crate::objects::lookup::Lookup;
@@ -28,13 +29,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tertulia_base::backoff::Backoff;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::RequesterId;
-use tertulia_base::memory::{Memory, Reservation};
+use tertulia_base::memory::Reservation;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::{OnStop, TaskRunner};
+use tertulia_base::tasks::OnStop;
 use tertulia_base::{boxed, limits};
-use tertulia_metadata::Catalog;
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_protocol::record::Permission;
@@ -182,22 +181,17 @@ impl PrefetchedMessage {
 
 /// Starts, tracks and closes this node's push consumers.
 pub struct Consumers {
+    ctx: Context,
     lookup: Arc<Lookup>,
     deletions: Arc<Deletions>,
     idle: Arc<IdleExpiry>,
     sources: Arc<Sources>,
     receiver: Arc<Receiver>,
-    catalog: Arc<Catalog>,
     coordinator: Arc<Coordinator>,
     settlements: Arc<Settlements>,
     leases: Arc<ActiveLeases>,
     consumer_router: Arc<ConsumerRouter>,
     receipts: Arc<ReceiptCipher>,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
-    memory: Memory,
-    tasks: Arc<TaskRunner>,
-    stopping: CancellationToken,
     /// Maps the lease of each pushed message to its consumer, which is notified of the settlement.
     lease_holders: LeaseHolders,
     open_consumers: Arc<OpenConsumers>,
@@ -208,6 +202,7 @@ pub struct Consumers {
 
 impl Consumers {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
         lookup: &Arc<Lookup>,
         deletions: &Arc<Deletions>,
@@ -216,22 +211,17 @@ impl Consumers {
         receiver: &Arc<Receiver>,
     ) -> Self {
         Self {
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             deletions: deletions.clone(),
             idle: idle.clone(),
             sources: sources.clone(),
             receiver: receiver.clone(),
-            catalog: deps.registers.catalog().clone(),
             coordinator: deps.replication.coordinator.clone(),
             settlements: deps.replication.operations.settlements.clone(),
             leases: deps.replication.operations.leases.clone(),
             consumer_router: deps.replication.operations.consumers.clone(),
             receipts: deps.receipts.clone(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
-            memory: deps.memory.clone(),
-            tasks: deps.tasks.clone(),
-            stopping: deps.stopping.clone(),
             lease_holders: LeaseHolders::default(),
             next_probe_ms: tokio::sync::Mutex::default(),
             open_consumers: OpenConsumers::new(&deps.replication.operations.consumers),
@@ -257,8 +247,8 @@ impl Consumers {
             FlowControl::Unsettled(_) => 0,
         };
         let consumer = Arc::new(ConsumerState {
-            _memory: account(&self.memory, &caller).reserve(limits::REQUEST_OVERHEAD_BYTES)?,
-            number: self.rng.u64(),
+            _memory: account(&self.ctx.memory, &caller).reserve(limits::REQUEST_OVERHEAD_BYTES)?,
+            number: self.ctx.rng.u64(),
             consumers: self.clone(),
             caller,
             source,
@@ -280,7 +270,7 @@ impl Consumers {
     /// Waits until the broker starts shutting down.
     #[inline]
     pub async fn stopping(&self) {
-        self.stopping.cancelled().await;
+        self.ctx.stopping.cancelled().await;
     }
 
     /// Reports the outcome of a settlement to the consumer that holds the lease, if it runs on this
@@ -323,7 +313,7 @@ impl ConsumerState {
     /// Spawns work that the consumer depends on. If it panics, the consumer stops, so that its client
     /// opens a new one.
     fn spawn(self: &Arc<Self>, work: BoxFuture<'static, ()>) {
-        let tasks = self.consumers.tasks.clone();
+        let tasks = self.consumers.ctx.tasks.clone();
         let consumer = Arc::downgrade(self);
         let watched = async move {
             if tasks.catch(work).await.is_err()
@@ -333,7 +323,7 @@ impl ConsumerState {
                 consumer.reject(BrokerError::Overloaded { reason });
             }
         };
-        self.consumers.tasks.spawn(OnStop::Ignore, Box::pin(watched));
+        self.consumers.ctx.tasks.spawn(OnStop::Ignore, Box::pin(watched));
     }
 
     fn lock(&self) -> MutexGuard<'_, DeliveryState> {
@@ -341,7 +331,7 @@ impl ConsumerState {
     }
 
     fn now_ms(&self) -> u64 {
-        self.consumers.clock.boottime_ms()
+        self.consumers.ctx.clock.boottime_ms()
     }
 
     /// Keeps a named worker online while it is connected, even if it has no capacity.
@@ -350,7 +340,7 @@ impl ConsumerState {
             return;
         }
 
-        let Consumers { sources, clock, .. } = &*self.consumers;
+        let Consumers { ctx, sources, .. } = &*self.consumers;
         let source = self.source.as_source();
         let Ok(info) = sources.authorize_locally(&self.caller, source, Permission::Receive) else {
             return;
@@ -358,7 +348,7 @@ impl ConsumerState {
         let Some(worker) = sources.worker(&self.caller, &info) else { return };
 
         let now_ms = self.now_ms();
-        let wall_ms = clock.wall_ms();
+        let wall_ms = ctx.clock.wall_ms();
         let to_job = |lease: &PushedLease| {
             let age_ms = now_ms.saturating_sub(lease.pushed_at_ms);
             let job = lease.receipt.to_job(wall_ms.saturating_sub(age_ms));
@@ -546,7 +536,7 @@ impl Consumer {
             tokio::select! {
                 result = wait => result.map_err(|error| shared.reject(error))?,
                 () = shared.stop_token.cancelled() => {}
-                () = shared.consumers.stopping.cancelled() => shared.stop(StopReason::Stopping),
+                () = shared.consumers.ctx.stopping.cancelled() => shared.stop(StopReason::Stopping),
             }
         }
     }

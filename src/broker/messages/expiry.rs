@@ -1,6 +1,7 @@
 //! The maintenance task: drops expired messages, dead-letters messages that failed too often, and
 //! deletes purged rows.
 
+use crate::access::Context;
 use crate::links::Links;
 use crate::links::blocked::BlockCause;
 use crate::objects::lookup::Lookup;
@@ -10,8 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::{Step, Task, TaskRunner, Wake, changed};
-use tertulia_metadata::Catalog;
+use tertulia_base::tasks::{Step, Task, Wake, changed};
 use tertulia_net::health::ClusterHealth;
 use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
 use tertulia_replication::maintenance::expiry::Expiry;
@@ -19,7 +19,6 @@ use tertulia_replication::quorum::coordinator::{Coordinator, StreamRef};
 use tertulia_replication::replica::settings;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 /// The interval at which the task runs when it is not notified.
 const RUN_INTERVAL: Duration = Duration::from_secs(5);
@@ -55,7 +54,7 @@ impl MaintenanceTask {
     /// Maintains a stream, and returns whether any message could not be leased or moved.
     async fn maintain(&mut self, generation: Generation) -> bool {
         let work = Box::pin(self.maintainer.maintain_stream(generation));
-        let result = self.maintainer.tasks.isolate(TASK, generation, work).await;
+        let result = self.maintainer.ctx.tasks.isolate(TASK, generation, work).await;
         if let Ok(Ok(has_remaining)) = result {
             self.failures.remove(&generation);
             return has_remaining;
@@ -89,7 +88,7 @@ impl Task for MaintenanceTask {
 
         let mut has_remaining = false;
         for generation in queue.take() {
-            if self.maintainer.stopping.is_cancelled() {
+            if self.maintainer.ctx.stopping.is_cancelled() {
                 return Step::DONE;
             }
             has_remaining |= self.maintain(generation).await;
@@ -114,37 +113,38 @@ impl Task for MaintenanceTask {
 
 /// Expires and dead-letters the messages of this node's replicas, and runs their links.
 pub(crate) struct Maintainer {
+    ctx: Context,
     lookup: Arc<Lookup>,
     links: Arc<Links>,
-    catalog: Arc<Catalog>,
     coordinator: Arc<Coordinator>,
     expiry: Arc<Expiry>,
-    tasks: Arc<TaskRunner>,
-    stopping: CancellationToken,
 }
 
 impl Maintainer {
-    pub(crate) fn new(deps: &BrokerDeps, lookup: &Arc<Lookup>, links: &Arc<Links>) -> Self {
+    pub(crate) fn new(
+        ctx: &Context,
+        deps: &BrokerDeps,
+        lookup: &Arc<Lookup>,
+        links: &Arc<Links>,
+    ) -> Self {
         Self {
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             links: links.clone(),
-            catalog: deps.registers.catalog().clone(),
             coordinator: deps.replication.coordinator.clone(),
             expiry: deps.replication.maintenance.expiry.clone(),
-            tasks: deps.tasks.clone(),
-            stopping: deps.stopping.clone(),
         }
     }
 
     /// Starts the maintenance task.
     pub(crate) fn start_maintenance(self: Arc<Self>) {
-        self.tasks.clone().start(TASK, move || {
+        self.ctx.tasks.clone().start(TASK, move || {
             // Start with messages whose move between two streams was interrupted by a crash.
             self.links.schedule_linked_topics();
             MaintenanceTask {
                 maintainer: self.clone(),
                 health: self.coordinator.peers().health().subscribe(),
-                changes: self.catalog.watch_changes(),
+                changes: self.ctx.catalog.watch_changes(),
                 scan_at: Instant::now(),
                 cursor: None,
                 failures: BTreeMap::new(),
@@ -157,7 +157,7 @@ impl Maintainer {
     pub(crate) async fn maintain_stream(&self, generation: Generation) -> BrokerResult<bool> {
         let has_published =
             self.coordinator.replica().maintenance_queue().take_published(generation);
-        let found = self.catalog.stream_by_generation(generation);
+        let found = self.ctx.catalog.stream_by_generation(generation);
         let stream = found
             .as_ref()
             .and_then(|(_, record)| self.lookup.live_stream(record))
@@ -227,15 +227,15 @@ impl Maintainer {
         };
 
         let filter = |_: &RecordKey, _: &Record| true;
-        let page = self.catalog.page(kind, b"", after.as_deref(), STREAMS_PER_SCAN, &filter);
+        let page = self.ctx.catalog.page(kind, b"", after.as_deref(), STREAMS_PER_SCAN, &filter);
         let last = page.last().map(|(key, _)| key.name.to_vec());
         let is_last_page = page.len() < STREAMS_PER_SCAN;
 
         for (_, record) in page {
-            if self.stopping.is_cancelled() {
+            if self.ctx.stopping.is_cancelled() {
                 break;
             }
-            _ = self.tasks.isolate(TASK, record.generation, self.scan_stream(&record)).await;
+            _ = self.ctx.tasks.isolate(TASK, record.generation, self.scan_stream(&record)).await;
         }
         self.expiry.log_expiries();
 

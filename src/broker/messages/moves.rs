@@ -8,15 +8,13 @@ mod redrive;
 use super::replica_errors::ErrorTranslator;
 use super::sources::{Source, SourceInfo, Sources};
 use super::{reserve_memory, saturating_i64};
+use crate::access::Context;
 use crate::objects::deletions::Deletions;
-use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
-use tertulia_base::memory::Memory;
-use tertulia_metadata::Catalog;
 use tertulia_protocol::admission::{AtLimit, Ingress, Load};
 use tertulia_protocol::message::envelope::Original;
 use tertulia_protocol::op::ReplicaError;
@@ -112,36 +110,34 @@ pub(crate) struct Skips {
 
 /// Moves messages between queues, and returns dead letters to their origin.
 pub struct Moves {
+    ctx: Context,
     deletions: Arc<Deletions>,
     errors: ErrorTranslator,
     sources: Arc<Sources>,
-    catalog: Arc<Catalog>,
     coordinator: Arc<Coordinator>,
     browser: Arc<Browser>,
     redriver: Arc<Redriver>,
     mover: Arc<Mover>,
     counter: Arc<MessageCounter>,
-    memory: Memory,
 }
 
 impl Moves {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
         deletions: &Arc<Deletions>,
         sources: &Arc<Sources>,
     ) -> Self {
         Self {
+            ctx: ctx.clone(),
             deletions: deletions.clone(),
-            errors: ErrorTranslator::new(records),
+            errors: ErrorTranslator::new(&ctx.records),
             sources: sources.clone(),
-            catalog: deps.registers.catalog().clone(),
             coordinator: deps.replication.coordinator.clone(),
             browser: deps.replication.operations.browser.clone(),
             redriver: deps.replication.operations.redriver.clone(),
             mover: deps.replication.operations.mover.clone(),
             counter: deps.replication.operations.counter.clone(),
-            memory: deps.memory.clone(),
         }
     }
 
@@ -206,7 +202,7 @@ impl Moves {
                 Err(BrokerError::QueueNotFound) => return Err(missing_target()),
                 other => other?,
             };
-        let record = self.catalog.stream_by_generation(to.stream.generation);
+        let record = self.ctx.catalog.stream_by_generation(to.stream.generation);
         let queue =
             record.as_ref().and_then(|(_, record)| record.queue()).ok_or_else(missing_target)?;
 
@@ -245,7 +241,7 @@ impl Moves {
                 only_dead_letters: false,
                 after,
                 limit,
-                bytes_max: self.memory.page_bytes_max(),
+                bytes_max: self.ctx.memory.page_bytes_max(),
             };
             let browsed =
                 self.browser.browse(&from.stream, from.reader, options, from.retention_ms).await;
@@ -314,7 +310,7 @@ impl Moves {
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
         let _memory = reserve_memory(
-            &self.memory,
+            &self.ctx.memory,
             caller,
             snapshots.iter().map(|snapshot| &snapshot.content),
         )?;

@@ -7,19 +7,17 @@ use super::receipts::{Receipt, fingerprint};
 use super::replica_errors::ErrorTranslator;
 use super::sources::{Source, SourceInfo, Sources};
 use super::{reserve_bytes, saturating_i32};
-use crate::access::Access;
+use crate::access::Context;
 use crate::objects::deletions::Deletions;
 use crate::objects::idle::{IdleExpiry, USE_CHECK_INTERVAL};
-use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_base::env::Clock;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
 use tertulia_base::limits::{self, CONSUMERS_WAITING_MAX};
-use tertulia_base::memory::{Memory, Reservation};
+use tertulia_base::memory::Reservation;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::shares::FairPool;
 use tertulia_protocol::lease::is_suspect;
@@ -38,7 +36,6 @@ use tertulia_replication::replica::stream_cell::Side;
 use tertulia_security::ReceiptCipher;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 /// Returned when an attempt found messages but other consumers leased all of them.
 const CONTENDED: BrokerError = BrokerError::Overloaded {
@@ -173,7 +170,7 @@ pub struct ReceivedMessage {
 
 /// Leases messages to consumers, and runs their long polls.
 pub struct Receiver {
-    access: Arc<Access>,
+    ctx: Context,
     deletions: Arc<Deletions>,
     idle: Arc<IdleExpiry>,
     errors: ErrorTranslator,
@@ -182,9 +179,6 @@ pub struct Receiver {
     receives: Arc<Receives>,
     listeners: Arc<Listeners>,
     receipts: Arc<ReceiptCipher>,
-    clock: Arc<dyn Clock>,
-    memory: Memory,
-    stopping: CancellationToken,
     /// Limits the number of long polls, with a share for each user.
     wait_permits: FairPool<UserId>,
     /// Limits the number of receives that delay their first attempt.
@@ -193,26 +187,22 @@ pub struct Receiver {
 
 impl Receiver {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         deletions: &Arc<Deletions>,
         idle: &Arc<IdleExpiry>,
         sources: &Arc<Sources>,
     ) -> Self {
         Self {
-            access: access.clone(),
+            ctx: ctx.clone(),
             deletions: deletions.clone(),
             idle: idle.clone(),
-            errors: ErrorTranslator::new(records),
+            errors: ErrorTranslator::new(&ctx.records),
             sources: sources.clone(),
             settlements: deps.replication.operations.settlements.clone(),
             receives: deps.replication.operations.receives.clone(),
             listeners: deps.replication.operations.listeners.clone(),
             receipts: deps.receipts.clone(),
-            clock: deps.clock.clone(),
-            memory: deps.memory.clone(),
-            stopping: deps.stopping.clone(),
             wait_permits: FairPool::new(CONSUMERS_WAITING_MAX),
             delay_permits: Semaphore::new(DELAYED_RECEIVES_MAX),
         }
@@ -313,7 +303,7 @@ impl Receiver {
                     poll.record_empty(&info.stream);
                 }
 
-                if self.stopping.is_cancelled() {
+                if self.ctx.stopping.is_cancelled() {
                     return Ok(Vec::new());
                 }
                 if permit.is_none() {
@@ -326,7 +316,7 @@ impl Receiver {
                     () = self.wait_in_use(source, until) => if poll.time_out() {
                         return self.finish_wait(caller);
                     },
-                    () = self.stopping.cancelled() => return Ok(Vec::new()),
+                    () = self.ctx.stopping.cancelled() => return Ok(Vec::new()),
                 }
 
                 // Unless the source is cached, the next iteration authorizes the caller again.
@@ -367,7 +357,11 @@ impl Receiver {
     /// Returns the result of a long poll that found no message. The credential is checked, so that
     /// the result does not depend on whether a notification arrived after its expiry.
     fn finish_wait(&self, caller: &Caller) -> BrokerResult<Vec<ReceivedMessage>> {
-        self.access.is_credential_valid(caller).then(Vec::new).ok_or(BrokerError::Unauthenticated)
+        self.ctx
+            .access
+            .is_credential_valid(caller)
+            .then(Vec::new)
+            .ok_or(BrokerError::Unauthenticated)
     }
 
     /// Waits briefly for a message if this node has none, and returns whether it waited. An
@@ -421,7 +415,7 @@ impl Receiver {
     ) -> ReceiveOptions {
         let seconds = info.lease_seconds(request.lease_seconds);
         let bytes_max = match mode {
-            ReceiveMode::Pull => self.memory.page_bytes_max(),
+            ReceiveMode::Pull => self.ctx.memory.page_bytes_max(),
             ReceiveMode::Push => limits::PREFETCH_BYTES_MAX,
         };
 
@@ -475,7 +469,7 @@ impl Receiver {
 
         // Reserve memory before settling, so that an error still releases the leases.
         let memory =
-            reserve_bytes(&self.memory, caller, self.fit_to_page(&mut batch, added_bytes))?;
+            reserve_bytes(&self.ctx.memory, caller, self.fit_to_page(&mut batch, added_bytes))?;
 
         if handover == Handover::Expire {
             batch.expire().await;
@@ -543,7 +537,7 @@ impl Receiver {
         for (index, Delivery { content, .. }) in batch.deliveries.iter().enumerate() {
             let added = added_bytes.map_or(0, |added_bytes| added_bytes(content));
             let next = total + content.memory_size() + added;
-            if index > 0 && added > 0 && next > self.memory.page_bytes_max() {
+            if index > 0 && added > 0 && next > self.ctx.memory.page_bytes_max() {
                 batch.truncate(index);
                 break;
             }
@@ -560,7 +554,7 @@ impl Receiver {
         deliveries: &[Delivery],
     ) -> Option<u64> {
         let worker = self.sources.worker(caller, info)?;
-        let started_ms = self.clock.wall_ms();
+        let started_ms = self.ctx.clock.wall_ms();
         let to_job = |delivery: &Delivery| Job {
             lease: delivery.lease.to_settle_item(SettleAction::Ack),
             started_ms,
@@ -587,9 +581,9 @@ impl Receiver {
             interruptions,
         } = delivery;
 
-        let elapsed_ms = self.clock.boottime_ms().saturating_sub(lease.started_ms);
+        let elapsed_ms = self.ctx.clock.boottime_ms().saturating_sub(lease.started_ms);
         let remaining_ms = lease.duration_ms.saturating_sub(elapsed_ms);
-        let expires_ms = self.clock.wall_ms() + remaining_ms;
+        let expires_ms = self.ctx.clock.wall_ms() + remaining_ms;
         let receipt = (!auto_ack).then(|| self.issue_receipt(info, &lease, expires_ms, started_ms));
 
         let max_failures = u32::try_from(info.delivery.max_failures).unwrap_or(0);

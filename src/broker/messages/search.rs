@@ -10,15 +10,13 @@ use super::browse::{BrowsedMessage, Browsing};
 use super::replica_errors::ErrorTranslator;
 use super::reserve_memory;
 use super::sources::{Source, SourceInfo, Sources};
+use crate::access::Context;
 use crate::cursors::{Paginator, page_limit};
-use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::Clock;
 use tertulia_base::ids::Generation;
-use tertulia_base::memory::Memory;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::Permission;
 use tertulia_protocol::stream::MessageId;
@@ -27,7 +25,6 @@ use tertulia_replication::operations::admin::search::{
     MoveVersion, PAGE_DURATION, SearchHit, SearchOptions, SearchPage, SearchProgress, SearchQuery,
     Searcher,
 };
-use tertulia_security::Keys;
 use tokio::time::Instant;
 
 /// How much earlier than the start of a search a concurrent redrive may have been timestamped. It
@@ -179,32 +176,26 @@ impl SearchCursor {
 
 /// Searches messages without leasing them.
 pub struct Searches {
+    ctx: Context,
     errors: ErrorTranslator,
-    records: Arc<Records>,
     sources: Arc<Sources>,
     browsing: Arc<Browsing>,
     searcher: Arc<Searcher>,
-    keys: Arc<Keys>,
-    clock: Arc<dyn Clock>,
-    memory: Memory,
 }
 
 impl Searches {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
         sources: &Arc<Sources>,
         browsing: &Arc<Browsing>,
     ) -> Self {
         Self {
-            errors: ErrorTranslator::new(records),
-            records: records.clone(),
+            ctx: ctx.clone(),
+            errors: ErrorTranslator::new(&ctx.records),
             sources: sources.clone(),
             browsing: browsing.clone(),
             searcher: deps.replication.operations.searcher.clone(),
-            keys: deps.keys.clone(),
-            clock: deps.clock.clone(),
-            memory: deps.memory.clone(),
         }
     }
 
@@ -222,7 +213,7 @@ impl Searches {
         if search.cursor.is_none() {
             // This node may have missed that the source was recreated, or got a dead-letter queue,
             // so a new search fetches its records.
-            self.records.confirm_all(&source.keys()?).await?;
+            self.ctx.records.confirm_all(&source.keys()?).await?;
         }
         let info = self.sources.resolve_source(caller, source, Permission::Browse).await?;
         let limit = page_limit(search.limit)?;
@@ -255,7 +246,7 @@ impl Searches {
         report.gaps = cursor.gaps;
         if cursor.phase != SearchPhase::Done {
             let bytes = postcard::to_stdvec(&cursor).expect("a cursor is always serializable");
-            report.next = Some(paginator.encode_cursor(&self.keys, &bytes));
+            report.next = Some(paginator.encode_cursor(&self.ctx.keys, &bytes));
         }
         Ok(report)
     }
@@ -269,9 +260,9 @@ impl Searches {
             let message = "cursor was not issued for this search; omit it to start over";
             BrokerError::invalid("cursor", "cursor", message)
         };
-        match paginator.decode_cursor(&self.keys, text).map_err(|_| invalid())? {
+        match paginator.decode_cursor(&self.ctx.keys, text).map_err(|_| invalid())? {
             Some(bytes) => postcard::from_bytes(&bytes).map_err(|_| invalid()),
-            None => Ok(SearchCursor::new(self.clock.wall_ms())),
+            None => Ok(SearchCursor::new(self.ctx.clock.wall_ms())),
         }
     }
 
@@ -315,8 +306,8 @@ impl Searches {
         };
 
         let contents = page.hits.iter().map(|it| &it.snapshot.content);
-        let memory = reserve_memory(&self.memory, caller, contents)?;
-        cursor.advance(checksum, &page, self.clock.wall_ms(), report);
+        let memory = reserve_memory(&self.ctx.memory, caller, contents)?;
+        cursor.advance(checksum, &page, self.ctx.clock.wall_ms(), report);
 
         for SearchHit { snapshot, first_received_ms } in page.hits {
             let message = self.browsing.to_browsed_message(caller, &target, snapshot, &memory);
@@ -346,7 +337,7 @@ impl Searches {
             Err(error) => {
                 queue.log_denial(caller, "search_messages", &error);
                 gaps.dead_letter_queue = error != BrokerError::QueueNotFound
-                    || self.records.catalog.live(&queue.record_key()).is_some();
+                    || self.ctx.records.catalog.live(&queue.record_key()).is_some();
                 Ok(None)
             }
         }

@@ -4,16 +4,15 @@
 pub mod publish;
 
 use super::replica_errors::ErrorTranslator;
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::permissions::parse_queue_name;
 use crate::links::Links;
 use crate::objects::lookup::Lookup;
-use crate::records::Records;
 use crate::usage::UsageTracker;
 use crate::{Address, BrokerDeps, BrokerError, BrokerResult, Caller, FieldViolation};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
-use tertulia_base::env::{Clock, run_cpu_bound};
+use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::UserId;
 use tertulia_base::inline::InlineBytes;
 use tertulia_base::names::TopicName;
@@ -168,32 +167,29 @@ pub(crate) enum Validation {
 
 /// Sends messages to queues, and publishes them to topics.
 pub struct Producer {
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     usage: Arc<UsageTracker>,
     links: Arc<Links>,
     errors: ErrorTranslator,
     sends: Arc<Sends>,
-    clock: Arc<dyn Clock>,
 }
 
 impl Producer {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         usage: &Arc<UsageTracker>,
         links: &Arc<Links>,
     ) -> Self {
         Self {
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             usage: usage.clone(),
             links: links.clone(),
-            errors: ErrorTranslator::new(records),
+            errors: ErrorTranslator::new(&ctx.records),
             sends: deps.replication.operations.sends.clone(),
-            clock: deps.clock.clone(),
         }
     }
 
@@ -249,7 +245,7 @@ impl Producer {
     /// Looks up a queue that the caller may send to.
     async fn authorize_send(&self, caller: &Caller, name: &str) -> BrokerResult<SendTarget> {
         let authorize = |_: &Record, queue: &Queue| {
-            self.access.require(caller, name, queue, Permission::Send)?;
+            self.ctx.access.require(caller, name, queue, Permission::Send)?;
             if queue.deletion == DeletionState::Drain { Err(BrokerError::Draining) } else { Ok(()) }
         };
         let (_, record) = self.lookup.find_object(caller, name, authorize).await?;
@@ -269,7 +265,7 @@ impl Producer {
         if target.config.dedup_window_seconds == 0 {
             reject_dedup_keys(&messages, key)?;
         }
-        check_delays_and_ttls(&messages, target, self.clock.wall_ms())?;
+        check_delays_and_ttls(&messages, target, self.ctx.clock.wall_ms())?;
         messages.iter_mut().for_each(|message| target.apply_dedup_settings(message));
         check_unique_dedup_ids(&messages)?;
 
@@ -303,7 +299,7 @@ impl Producer {
         let delay_ms = match message.due {
             Due::Default => Ingress::Send.policy().default_delay_ms(target.delay_seconds),
             Due::After(seconds) => ms(seconds),
-            Due::At(at_ms) => at_ms.saturating_sub(self.clock.wall_ms()),
+            Due::At(at_ms) => at_ms.saturating_sub(self.ctx.clock.wall_ms()),
         };
         let ttl_ms = message.ttl_seconds.map_or(0, ms);
 

@@ -7,19 +7,16 @@ use super::replica_errors::ErrorTranslator;
 use super::saturating_i32;
 use super::send::DELAY_MS_MAX;
 use super::sources::{Source, SourceInfo, SourceName, Sources};
-use crate::access::Access;
+use crate::access::Context;
 use crate::object::record_name;
 use crate::objects::deletions::Deletions;
-use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome};
 use std::mem::take;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::Clock;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::{self, PROPOSAL_TIMEOUT};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::message::envelope::Reason;
 use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
 use tertulia_protocol::record::Permission;
@@ -167,49 +164,40 @@ impl PendingSettlements {
 
 /// Acknowledges, extends and releases leases by their receipts.
 pub struct Settler {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     deletions: Arc<Deletions>,
     errors: ErrorTranslator,
     sources: Arc<Sources>,
     receiver: Arc<Receiver>,
     consumers: Arc<Consumers>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
     coordinator: Arc<Coordinator>,
     settlements: Arc<Settlements>,
     browser: Arc<Browser>,
     purger: Arc<Purger>,
     receipts: Arc<ReceiptCipher>,
-    clock: Arc<dyn Clock>,
 }
 
 impl Settler {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         deletions: &Arc<Deletions>,
         sources: &Arc<Sources>,
         receiver: &Arc<Receiver>,
         consumers: &Arc<Consumers>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             deletions: deletions.clone(),
-            errors: ErrorTranslator::new(records),
+            errors: ErrorTranslator::new(&ctx.records),
             sources: sources.clone(),
             receiver: receiver.clone(),
             consumers: consumers.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
             coordinator: deps.replication.coordinator.clone(),
             settlements: deps.replication.operations.settlements.clone(),
             browser: deps.replication.operations.browser.clone(),
             purger: deps.replication.operations.purger.clone(),
             receipts: deps.receipts.clone(),
-            clock: deps.clock.clone(),
         }
     }
 
@@ -287,8 +275,8 @@ impl Settler {
         settlements: Vec<Settlement>,
         request: ReceiveRequest,
     ) -> BrokerResult<(Vec<SettleStatus>, BrokerResult<Vec<ReceivedMessage>>)> {
-        self.access.refresh_credential(caller).await?;
-        if !self.access.is_credential_valid(caller) {
+        self.ctx.access.refresh_credential(caller).await?;
+        if !self.ctx.access.is_credential_valid(caller) {
             return Err(BrokerError::Unauthenticated);
         }
         request.check_auto_ack()?;
@@ -355,7 +343,7 @@ impl Settler {
         let is_stale =
             |receipt: &Result<Receipt, SettleStatus>| matches!(receipt, Err(SettleStatus::Lost));
         if receipts.iter().any(is_stale) {
-            match self.records.confirm_all(&source.keys()?).await {
+            match self.ctx.records.confirm_all(&source.keys()?).await {
                 Ok(()) => {
                     info = self.sources.resolve_source(caller, source, permission).await?;
                     receipts = self.check_receipts(&info, &settlements);
@@ -373,8 +361,8 @@ impl Settler {
             caller.origin.audit.deny_for(&BrokerError::InvalidReceipt);
         }
 
-        let started_ms = self.clock.boottime_ms();
-        let now_ms = self.clock.wall_ms();
+        let started_ms = self.ctx.clock.boottime_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         let mut on_time = Vec::with_capacity(receipts.len());
         let mut late = Vec::new();
         for (i, receipt) in receipts.iter().enumerate() {
@@ -422,7 +410,7 @@ impl Settler {
 
         let has_sealed = results.contains(&Some(SettleOutcome::Rejected(op::ReplicaError::Sealed)));
         let translate = self.errors.for_request(&info.address, has_sealed).await;
-        let elapsed_ms = self.clock.boottime_ms().saturating_sub(started_ms);
+        let elapsed_ms = self.ctx.clock.boottime_ms().saturating_sub(started_ms);
 
         let to_status = |(i, receipt): (usize, Result<Receipt, SettleStatus>)| match receipt {
             Err(status) => status,
@@ -457,7 +445,7 @@ impl Settler {
     /// Records which jobs of a named worker have ended, and which are still running.
     fn update_jobs(&self, pending: &PendingSettlements) {
         let Some(worker) = &pending.worker else { return };
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
 
         let mut running = Vec::new();
         let mut ended = Vec::new();
@@ -527,7 +515,7 @@ impl Settler {
             Action::Extend { lease_seconds } | Action::Detach { lease_seconds } => {
                 let remaining_ms = to_ms(lease_seconds).saturating_sub(elapsed_ms);
                 Some(ExtendedLease {
-                    expires_ms: self.clock.wall_ms() + remaining_ms,
+                    expires_ms: self.ctx.clock.wall_ms() + remaining_ms,
                     remaining_ms: saturating_i32(remaining_ms),
                     fence: i64::try_from(receipt.counter).unwrap_or(i64::MAX),
                 })
@@ -544,7 +532,8 @@ impl Settler {
 
     /// Returns whether a release dead-letters its message. Used for metrics.
     fn causes_dead_letter(&self, receipt: &Receipt, outcome: ReleaseOutcome) -> bool {
-        let rules = || settings::reader_rules(&self.catalog, receipt.generation, receipt.reader);
+        let rules =
+            || settings::reader_rules(&self.ctx.catalog, receipt.generation, receipt.reader);
         outcome == ReleaseOutcome::Poison
             || (outcome == ReleaseOutcome::Failed
                 && rules().is_exhausted(receipt.failure_count + 1))
@@ -636,7 +625,7 @@ impl Settler {
 
         // The acceptors are queried by name, and a receipt contains no name. Sync with all members
         // instead, and then look again [NotFoundRequiresQuorum].
-        if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
+        if !self.ctx.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
         self.find_source_locally(&receipt)
@@ -644,12 +633,12 @@ impl Settler {
 
     fn find_source_locally(&self, receipt: &Receipt) -> BrokerResult<SourceName> {
         if receipt.reader == SubscriptionId::QUEUE {
-            let entry = self.catalog.stream_by_generation(receipt.generation);
+            let entry = self.ctx.catalog.stream_by_generation(receipt.generation);
             let (key, _) = entry.ok_or(BrokerError::QueueNotFound)?;
             return Ok(SourceName::Queue(record_name(&key)));
         }
 
-        let entry = self.catalog.subscription_by_generation(Generation(receipt.reader.0));
+        let entry = self.ctx.catalog.subscription_by_generation(Generation(receipt.reader.0));
         let full_name = entry.map(|(key, _)| record_name(&key));
         let names = full_name.as_deref().and_then(|name| name.split_once('/'));
         let (topic, name) = names.ok_or(BrokerError::SubscriptionNotFound)?;

@@ -1,13 +1,12 @@
 //! Resolves a message source (a queue or a subscription) to its stream and delivery settings.
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::permissions::{parse_queue_name, permission_name};
 use crate::object::{Object as _, record_name};
 use crate::objects::idle::IdleExpiry;
 use crate::objects::lifecycle::SubscriptionLifecycle;
 use crate::objects::lookup::Lookup;
 use crate::objects::lookup::subscriptions::subscription_keys;
-use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller};
 use futures_util::FutureExt as _;
 use smallvec::SmallVec;
@@ -15,7 +14,6 @@ use std::sync::Arc;
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::names::{QueueName, TopicName};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_metadata::Catalog;
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::message::envelope::{Content, DeadLetterInfo};
@@ -175,31 +173,26 @@ impl SourceName {
 
 /// Resolves the queue or subscription of a request, and authorizes the caller on it.
 pub struct Sources {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     lifecycle: Arc<SubscriptionLifecycle>,
     idle: Arc<IdleExpiry>,
-    catalog: Arc<Catalog>,
     workers: Arc<WorkerRegistry>,
 }
 
 impl Sources {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         lifecycle: &Arc<SubscriptionLifecycle>,
         idle: &Arc<IdleExpiry>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             lifecycle: lifecycle.clone(),
             idle: idle.clone(),
-            catalog: deps.registers.catalog().clone(),
             workers: deps.replication.operations.workers.clone(),
         }
     }
@@ -218,7 +211,7 @@ impl Sources {
     /// according to this node's records, or 0 for a subscription or an unknown queue.
     pub fn default_wait_seconds(&self, source: Source<'_>) -> i32 {
         let Source::Queue(name) = source else { return 0 };
-        let record = self.catalog.live(&RecordKey::new(Kind::Queue, name));
+        let record = self.ctx.catalog.live(&RecordKey::new(Kind::Queue, name));
         record.and_then(|record| Some(record.queue()?.config.wait_seconds)).unwrap_or(0)
     }
 
@@ -234,12 +227,12 @@ impl Sources {
         permission: Permission,
     ) -> BrokerResult<SourceInfo> {
         let resolve = || self.resolve_locally(caller, source, permission);
-        let info = self.records.look_up(&source.keys()?, resolve).await?;
+        let info = self.ctx.records.look_up(&source.keys()?, resolve).await?;
 
         // A starting subscription is still gaining messages, which a purge or a listing would miss,
         // so finish starting it.
         let key = source.record_key();
-        match self.catalog.live(&key).filter(|it| it.is_starting()) {
+        match self.ctx.catalog.live(&key).filter(|it| it.is_starting()) {
             Some(record) => self.lifecycle.ensure_active(&key, record).boxed().await.and(resolve()),
             None => Ok(info),
         }
@@ -252,7 +245,7 @@ impl Sources {
         caller: &Caller,
         source: Source<'_>,
     ) -> BrokerResult<SourceInfo> {
-        self.access.refresh_credential(caller).await?;
+        self.ctx.access.refresh_credential(caller).await?;
         // The credential and the permission are checked together, after the last await.
         self.use_source(source, || self.recheck_consumer(caller, source)).await
     }
@@ -275,14 +268,14 @@ impl Sources {
         resolve: impl Fn() -> BrokerResult<SourceInfo> + Send + Sync,
     ) -> BrokerResult<SourceInfo> {
         let keys = source.keys()?;
-        let info = self.records.look_up(&keys, &resolve).await?;
+        let info = self.ctx.records.look_up(&keys, &resolve).await?;
         if info.delivery.idle_seconds == 0 {
             return Ok(info);
         }
 
         // The source may have expired before the use was recorded, so resolve it again.
         self.idle.record_use(&source.record_key()).await?;
-        self.records.look_up(&keys, &resolve).await
+        self.ctx.records.look_up(&keys, &resolve).await
     }
 
     /// Repeats [`Self::authorize_consumer`] using only this node's records. The caller has passed
@@ -292,7 +285,7 @@ impl Sources {
         caller: &Caller,
         source: Source<'_>,
     ) -> BrokerResult<SourceInfo> {
-        if !self.access.is_credential_valid(caller) {
+        if !self.ctx.access.is_credential_valid(caller) {
             return Err(BrokerError::Unauthenticated);
         }
         self.resolve_locally(caller, source, Permission::Receive)
@@ -342,10 +335,10 @@ impl Sources {
     /// administrator.
     fn needs_admin_role(&self, caller: &Caller, info: &SourceInfo, permission: Permission) -> bool {
         let Address::Queue(name) = &info.address else { return true };
-        self.access.has_admin_role(caller)
-            && self.catalog.queue(name).is_some_and(|record| {
+        self.ctx.access.has_admin_role(caller)
+            && self.ctx.catalog.queue(name).is_some_and(|record| {
                 let is_granted = |queue: &Queue| {
-                    self.access.is_granted(caller, name.as_str(), queue, permission)
+                    self.ctx.access.is_granted(caller, name.as_str(), queue, permission)
                 };
                 !record.queue().is_some_and(is_granted)
             })
@@ -358,7 +351,7 @@ impl Sources {
         caller: &Caller,
         info: &SourceInfo,
     ) -> BrokerResult<()> {
-        if info.is_suspended && !self.access.is_admin(caller) {
+        if info.is_suspended && !self.ctx.access.is_admin(caller) {
             return Err(BrokerError::Forbidden {
                 required: permission_name(Permission::Subscribe),
             });
@@ -385,7 +378,7 @@ impl Sources {
         let is_active = subscription.phase == Phase::Active;
         let is_suspended = self.lookup.suspension_reason(topic, value, subscription).is_some()
             || (caller.token().is_some()
-                && self.access.require(caller, topic, value, Permission::Subscribe).is_err());
+                && self.ctx.access.require(caller, topic, value, Permission::Subscribe).is_err());
 
         let config = &subscription.config;
         Ok(SourceInfo {
@@ -409,9 +402,9 @@ impl Sources {
         permission: Permission,
     ) -> BrokerResult<SourceInfo> {
         let name = parse_queue_name(name)?;
-        let record = self.catalog.queue(&name).ok_or(BrokerError::QueueNotFound)?;
+        let record = self.ctx.catalog.queue(&name).ok_or(BrokerError::QueueNotFound)?;
         let queue = record.queue().ok_or(BrokerError::QueueNotFound)?;
-        self.access.require(caller, name.as_str(), queue, permission)?;
+        self.ctx.access.require(caller, name.as_str(), queue, permission)?;
 
         Ok(SourceInfo {
             stream: self.lookup.stream_ref(&record, queue)?,
@@ -455,7 +448,7 @@ impl Sources {
         let mut info = self.resolve_source(caller, source, permission).await?;
         let mut parsed_id = MessageId::parse(id, info.stream.generation);
         if MessageId::is_foreign(id, info.stream.generation) {
-            self.records.confirm_all(&source.keys()?).await?;
+            self.ctx.records.confirm_all(&source.keys()?).await?;
             info = self.resolve_source(caller, source, permission).await?;
             parsed_id = MessageId::parse(id, info.stream.generation);
         }

@@ -5,20 +5,17 @@ pub mod depths;
 use super::replica_errors::ErrorTranslator;
 use super::saturating_i64;
 use super::sources::Address;
-use crate::access::Access;
+use crate::access::Context;
 use crate::links::{DeadLetterRoute, Links};
 use crate::objects::lookup::Lookup;
-use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Entry};
 use futures_util::future::{FutureExt as _, join_all};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::Clock;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::names::QueueName;
-use tertulia_metadata::Catalog;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::{Queue, Record, Subscription, Topic};
 use tertulia_replication::operations::admin::cluster_stats::ClusterStats;
@@ -96,36 +93,31 @@ pub struct TopicStats {
 
 /// Counts the messages of queues, subscriptions and topics.
 pub struct MessageStats {
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     links: Arc<Links>,
     errors: ErrorTranslator,
-    catalog: Arc<Catalog>,
     counter: Arc<MessageCounter>,
     replica_status: Arc<ReplicaStatus>,
     cluster_stats: Arc<ClusterStats>,
-    clock: Arc<dyn Clock>,
     pub(crate) failure_rates: FailureRates,
 }
 
 impl MessageStats {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         links: &Arc<Links>,
     ) -> Self {
         Self {
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             links: links.clone(),
-            errors: ErrorTranslator::new(records),
-            catalog: deps.registers.catalog().clone(),
+            errors: ErrorTranslator::new(&ctx.records),
             counter: deps.replication.operations.counter.clone(),
             replica_status: deps.replication.operations.replica_status.clone(),
             cluster_stats: deps.replication.operations.cluster_stats.clone(),
-            clock: deps.clock.clone(),
             failure_rates: FailureRates::default(),
         }
     }
@@ -201,7 +193,7 @@ impl MessageStats {
     /// Returns how many of the dead letters of a queue or subscription are in its dead-letter
     /// queue, or `None` if it has none or no replica of that queue responds.
     async fn count_in_dead_letter_queue(&self, record: &Record) -> Option<i64> {
-        let route = DeadLetterRoute::of(&self.catalog, record)?;
+        let route = DeadLetterRoute::of(&self.ctx.catalog, record)?;
         let stream = self.lookup.live_stream(&route.target)?;
         let stats = self.counter.stats(&stream, SubscriptionId::QUEUE).await.ok()?.stats;
         Some(saturating_i64(route.count_in(&stats.depth.dead_letters_by_link)))
@@ -222,7 +214,7 @@ impl MessageStats {
         let [ready, leased, delayed, retrying, dead] = stats.depth.messages.map(saturating_i64);
         let state = |node| self.replica_status.sync_state(node, stream.generation);
         let replicas = stream.view.replicas();
-        let age = age_seconds(stats.depth.oldest_due_ms, self.clock.wall_ms());
+        let age = age_seconds(stats.depth.oldest_due_ms, self.ctx.clock.wall_ms());
         Ok(QueueStats {
             ready,
             blocked: saturating_i64(stats.depth.blocked),

@@ -2,6 +2,7 @@
 
 use super::receipts::Receipt;
 use super::sources::{Source, SourceInfo, Sources};
+use crate::access::Context;
 use crate::cursors::Paginator;
 use crate::object::record_name;
 use crate::objects::lookup::Lookup;
@@ -9,7 +10,6 @@ use crate::{BrokerDeps, BrokerResult, Caller, Page};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::Clock;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::{WORKER_JOBS_LISTED_MAX, WORKER_OFFLINE_AFTER_MS};
 use tertulia_base::workers::WorkerIdentity;
@@ -17,7 +17,7 @@ use tertulia_protocol::record::Permission;
 use tertulia_replication::operations::admin::workers::{
     Activity, Job, WorkerKey, WorkerRegistry, WorkerReport, WorkerSnapshot,
 };
-use tertulia_security::{Keys, ReceiptCipher};
+use tertulia_security::ReceiptCipher;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkerStatus {
@@ -104,23 +104,26 @@ impl VisibleReport<'_> {
 
 /// Shows which workers consume a queue or subscription, and what they are running.
 pub struct Workers {
+    ctx: Context,
     lookup: Arc<Lookup>,
     sources: Arc<Sources>,
     registry: Arc<WorkerRegistry>,
     receipts: Arc<ReceiptCipher>,
-    keys: Arc<Keys>,
-    clock: Arc<dyn Clock>,
 }
 
 impl Workers {
-    pub(crate) fn new(deps: &BrokerDeps, lookup: &Arc<Lookup>, sources: &Arc<Sources>) -> Self {
+    pub(crate) fn new(
+        ctx: &Context,
+        deps: &BrokerDeps,
+        lookup: &Arc<Lookup>,
+        sources: &Arc<Sources>,
+    ) -> Self {
         Self {
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             sources: sources.clone(),
             registry: deps.replication.operations.workers.clone(),
             receipts: deps.receipts.clone(),
-            keys: deps.keys.clone(),
-            clock: deps.clock.clone(),
         }
     }
 
@@ -138,7 +141,7 @@ impl Workers {
     ) -> BrokerResult<usize> {
         let info = self.sources.resolve_source(caller, source, Permission::Receive).await?;
         let Some(worker) = self.sources.worker(caller, &info) else { return Ok(0) };
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         let to_job = |text: &String| Receipt::decrypt_job(&self.receipts, text, &info, now_ms);
         let jobs: Vec<Job> = receipts.iter().filter_map(to_job).collect();
         worker.record(Activity::Running(&jobs));
@@ -173,14 +176,14 @@ impl Workers {
         let scope = info.map(|it| it.address.to_string()).unwrap_or_default();
         let parts = [b"workers".as_slice(), scope.as_bytes()];
         let Page { items, next } = Paginator::new(&parts).sort_and_page(
-            &self.keys,
+            &self.ctx.keys,
             workers,
             cursor,
             limit,
             |reports| sort_key(reports[0].key),
         )?;
 
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         let items = items.into_iter().map(|reports| to_worker(reports, now_ms)).collect();
         let is_complete = snapshot.is_complete && !has_overflowed;
         Ok(WorkerList { page: Page { items, next }, is_complete })

@@ -171,14 +171,14 @@ impl Task for Supervisor {
 
     async fn step(&mut self) -> Step {
         self.runs.retain(|_, error| error.has_changed().is_ok());
-        let queues = self.move_tasks.catalog.moving_queues();
+        let queues = self.move_tasks.ctx.catalog.moving_queues();
         let queues = self.takeover.select(queues, |(_, record)| record.generation);
         let is_idle = self.takeover.is_idle() && self.runs.is_empty();
 
         for (key, record) in queues {
             let Some(task) = running_task(&record) else { continue };
             if self.runs.contains_key(&task.id)
-                || self.move_tasks.access.has_suspended(&record, WorkKind::MoveTask)
+                || self.move_tasks.ctx.access.has_suspended(&record, WorkKind::MoveTask)
             {
                 continue;
             }
@@ -189,9 +189,9 @@ impl Task for Supervisor {
             let permits = self.permits.clone();
             let job = async move {
                 let work = move_tasks.run_move_task(run, &permits).boxed();
-                _ = move_tasks.tasks.isolate(TASK, record.generation, work).await;
+                _ = move_tasks.ctx.tasks.isolate(TASK, record.generation, work).await;
             };
-            self.move_tasks.tasks.spawn(OnStop::Finish, job.boxed());
+            self.move_tasks.ctx.tasks.spawn(OnStop::Finish, job.boxed());
         }
 
         let wake = if is_idle { Wake::EVENT } else { Wake::event_or(TAKEOVER_INTERVAL) };
@@ -207,9 +207,9 @@ impl Task for Supervisor {
 impl MoveTasks {
     /// Starts running move tasks. Without one, this wakes up only when a record changes.
     pub(crate) fn start_move_tasks(self: Arc<Self>) {
-        self.tasks.clone().start(TASK, move || Supervisor {
+        self.ctx.tasks.clone().start(TASK, move || Supervisor {
             move_tasks: self.clone(),
-            takeover: TakeoverScan::new(&self.lookup, &self.catalog),
+            takeover: TakeoverScan::new(&self.lookup, &self.ctx.catalog),
             permits: Arc::new(Semaphore::new(BATCHES_MAX)),
             runs: BTreeMap::new(),
         });
@@ -217,10 +217,10 @@ impl MoveTasks {
 
     /// Returns whether the task is still running, and this node is still responsible for it.
     fn should_continue(&self, run: &Run) -> bool {
-        if self.stopping.is_cancelled() || run.error.is_closed() || self.was_suspended(run) {
+        if self.ctx.stopping.is_cancelled() || run.error.is_closed() || self.was_suspended(run) {
             return false;
         }
-        self.catalog.live(&run.key).is_some_and(|record| {
+        self.ctx.catalog.live(&run.key).is_some_and(|record| {
             running_task(&record).is_some_and(|task| task.id == run.task.id)
                 && self.lookup.dispatches(record.generation)
         })
@@ -228,14 +228,14 @@ impl MoveTasks {
 
     /// Returns whether the task is suspended, or has been resumed without this run's credential.
     fn was_suspended(&self, run: &Run) -> bool {
-        self.catalog.live(&run.key).is_some_and(|record| {
-            self.access.has_suspended(&record, WorkKind::MoveTask)
+        self.ctx.catalog.live(&run.key).is_some_and(|record| {
+            self.ctx.access.has_suspended(&record, WorkKind::MoveTask)
                 || running_task(&record).is_some_and(|task| task.creator != run.task.creator)
         })
     }
 
     fn retry_delay(&self) -> Duration {
-        RETRY_DELAY + self.rng.duration_below(RETRY_DELAY)
+        RETRY_DELAY + self.ctx.rng.duration_below(RETRY_DELAY)
     }
 
     /// Runs a task until it ends, another node takes over, or this node stops.
@@ -248,7 +248,7 @@ impl MoveTasks {
         // Also wait before the first batch, or a takeover would exceed the rate limit.
         let mut due = Instant::now() + run.pace(run.batch_size() as u64);
         loop {
-            self.stopping.run_until_cancelled(sleep_until(due)).await;
+            self.ctx.stopping.run_until_cancelled(sleep_until(due)).await;
             let permit = permits.acquire().await;
             if !self.should_continue(&run) {
                 break;
@@ -284,7 +284,7 @@ impl MoveTasks {
             if self.save(run).await.is_ok() {
                 return;
             }
-            if self.stopping.run_until_cancelled(sleep(self.retry_delay())).await.is_none() {
+            if self.ctx.stopping.run_until_cancelled(sleep(self.retry_delay())).await.is_none() {
                 return;
             }
         }
@@ -317,7 +317,7 @@ impl MoveTasks {
         let due = started_at + run.pace(moved);
         match result {
             // The batch may have been cut short, so its result must not end the task.
-            _ if self.stopping.is_cancelled() || self.was_suspended(run) => {}
+            _ if self.ctx.stopping.is_cancelled() || self.was_suspended(run) => {}
             Ok(false) if run.pass.skips.groups.len() > SKIPPED_GROUPS_MAX => {
                 return ControlFlow::Break(MoveTaskState::Failed(format!(
                     "more than {SKIPPED_GROUPS_MAX} groups have a message that cannot be moved; \
@@ -351,7 +351,7 @@ impl MoveTasks {
         run: &mut Run,
         report: &mut RedriveReport,
     ) -> BrokerResult<bool> {
-        let caller = self.access.authenticate_task(&run.task.creator, &run.origin).await?;
+        let caller = self.ctx.access.authenticate_task(&run.task.creator, &run.origin).await?;
         caller.audit_trail();
         let queue = record_name(&run.key);
         let from = self.moves.resolve_move_source(&caller, &queue).await?;
@@ -361,7 +361,7 @@ impl MoveTasks {
             only_dead_letters: false,
             after: run.pass.after,
             limit: run.batch_size(),
-            bytes_max: self.memory.page_bytes_max(),
+            bytes_max: self.ctx.memory.page_bytes_max(),
         };
         let browsed =
             self.browser.browse(&from.stream, from.reader, options, from.retention_ms).await;
@@ -388,7 +388,7 @@ impl MoveTasks {
             self.moves.move_snapshots(&caller, route, items, skips, report).await?;
         } else {
             let _memory =
-                reserve_memory(&self.memory, &caller, items.iter().map(|it| &it.content))?;
+                reserve_memory(&self.ctx.memory, &caller, items.iter().map(|it| &it.content))?;
             self.moves.move_to_origin(&caller, &from, items, usize::MAX, skips, report).await?;
         }
 
@@ -400,7 +400,8 @@ impl MoveTasks {
     fn failure_reason(&self, run: &mut Run, error: &BrokerError) -> Option<String> {
         let to = run.task.to.as_ref();
         // `None` for a redrive, and `Some(None)` if the destination no longer exists.
-        let to_state = to.map(|to| Some(self.catalog.stream_by_generation(to.generation)?.1.state));
+        let to_state =
+            to.map(|to| Some(self.ctx.catalog.stream_by_generation(to.generation)?.1.state));
 
         let reason = match (error, to_state) {
             (BrokerError::Unauthenticated, _) => {

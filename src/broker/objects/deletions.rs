@@ -12,18 +12,17 @@
 
 use super::lifecycle::SubscriptionLifecycle;
 use super::lookup::Lookup;
-use crate::access::Access;
+use crate::access::Context;
 use crate::effects::Savepoint;
 use crate::error::to_unknown_outcome;
 use crate::object::{Object, record_name};
-use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, check_if_match};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, UserId};
-use tertulia_metadata::{Catalog, ChangeError, Draft, Registers};
+use tertulia_metadata::{ChangeError, Draft};
 use tertulia_protocol::op::{self, Seal, SealScope};
 use tertulia_protocol::record::{
     DeletionState, Kind, Queue, Record, RecordKey, RecordState, Topic, Value,
@@ -32,7 +31,6 @@ use tertulia_replication::operations::admin::subscribe::Subscriptions;
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::repair::Repairer;
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
 mod links;
 #[cfg(test)]
@@ -69,16 +67,12 @@ pub enum DeletionOutcome {
 
 /// Deletes queues and topics, along with what depends on them.
 pub struct Deletions {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     lifecycle: Arc<SubscriptionLifecycle>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
     coordinator: Arc<Coordinator>,
     subscription_sets: Arc<Subscriptions>,
     repairer: Arc<Repairer>,
-    stopping: CancellationToken,
     /// Wakes the deletion task when it has work.
     pub(crate) deletion_signal: Notify,
     /// Deleted streams whose rows have yet to be removed from this node's disk.
@@ -87,23 +81,18 @@ pub struct Deletions {
 
 impl Deletions {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
         lookup: &Arc<Lookup>,
         lifecycle: &Arc<SubscriptionLifecycle>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             lifecycle: lifecycle.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
             coordinator: deps.replication.coordinator.clone(),
             subscription_sets: deps.replication.operations.subscriptions.clone(),
             repairer: deps.replication.repairer.clone(),
-            stopping: deps.stopping.clone(),
             deletion_signal: Notify::new(),
             pending_drops: Mutex::default(),
         }
@@ -152,7 +141,7 @@ impl Deletions {
         if_match: Option<&str>,
     ) -> BrokerResult<DeletionOutcome> {
         let authorize = |record: &Record, object: &T| {
-            self.access.require_owner(caller, name, object)?;
+            self.ctx.access.require_owner(caller, name, object)?;
             check_if_match(if_match, record)
         };
 
@@ -197,8 +186,8 @@ impl Deletions {
             MessagePolicy::IfEmpty => "if_empty",
         };
 
-        let mut dependents = self.catalog.subscriptions_of(record.generation);
-        dependents.extend(self.catalog.links_into(record.generation));
+        let mut dependents = self.ctx.catalog.subscriptions_of(record.generation);
+        dependents.extend(self.ctx.catalog.links_into(record.generation));
         dependents.retain(|(_, it)| it.state == RecordState::Live);
 
         let listed = dependents.iter().take(AUDITED_SUBSCRIPTIONS_MAX);
@@ -246,7 +235,7 @@ impl Deletions {
     ) -> BrokerResult<()> {
         let owner = T::from_value(&record.value).map(T::owner);
         for _ in 0..ATTEMPTS_MAX {
-            let latest = self.catalog.live(key).filter(|it| it.generation == record.generation);
+            let latest = self.ctx.catalog.live(key).filter(|it| it.generation == record.generation);
             let Some(latest) = latest else { return Ok(()) };
             let object = T::from_value(&latest.value).filter(|it| Some(it.owner()) == owner);
             let Some(object) = object else { return Ok(()) };
@@ -262,7 +251,7 @@ impl Deletions {
     /// deleting the user, because a canceled deletion makes the object live again, and it then
     /// needs an owner.
     pub(super) async fn resolve_pending_deletions(&self, user: UserId) -> BrokerResult<()> {
-        for (key, record) in self.catalog.sealed_records() {
+        for (key, record) in self.ctx.catalog.sealed_records() {
             let (owner, deletion) = match &record.value {
                 Value::Queue(queue) => (queue.owner, queue.deletion),
                 Value::Topic(topic) => (topic.owner, topic.deletion),
@@ -280,8 +269,8 @@ impl Deletions {
     pub(super) async fn finish_deletion(&self, key: &RecordKey) -> BrokerResult<()> {
         // Confirm the record first. While this node was offline, another node may have found a
         // message and lifted the seal. In that case no subscription may be deleted.
-        self.records.confirm(key).await?;
-        let record = self.catalog.get(key).filter(|record| record.state == RecordState::Sealed);
+        self.ctx.records.confirm(key).await?;
+        let record = self.ctx.catalog.get(key).filter(|record| record.state == RecordState::Sealed);
         let Some(record) = record else { return Ok(()) };
 
         let result = match key.kind {
@@ -319,7 +308,8 @@ impl Deletions {
             let is_gone = |latest: Arc<Record>| {
                 latest.generation != sealed.generation || latest.state == RecordState::Free
             };
-            self.records.confirm(key).await.is_ok() && self.catalog.get(key).is_none_or(is_gone)
+            self.ctx.records.confirm(key).await.is_ok()
+                && self.ctx.catalog.get(key).is_none_or(is_gone)
         };
         match result {
             Err(BrokerError::NotEnoughReplicas { .. }) if is_deleted().await => Ok(()),
@@ -419,7 +409,7 @@ impl Deletions {
         key: &RecordKey,
         sealed: &Record,
     ) -> BrokerResult<()> {
-        match self.catalog.get(key).filter(|latest| latest.generation == sealed.generation) {
+        match self.ctx.catalog.get(key).filter(|latest| latest.generation == sealed.generation) {
             Some(latest) if latest.state == RecordState::Live => Err(BrokerError::NotEmpty),
             Some(latest)
                 if latest.state == RecordState::Sealed && latest.version > sealed.version =>
@@ -517,7 +507,7 @@ impl Deletions {
         value: Value,
     ) -> Result<Arc<Record>, ChangeError> {
         let draft = Draft { generation: from.generation, state, value };
-        self.registers.change(key.clone(), from.version, draft).await
+        self.ctx.registers.change(key.clone(), from.version, draft).await
     }
 }
 

@@ -5,25 +5,22 @@
 mod pattern_grants;
 
 use super::lookup::Lookup;
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::permissions::{format_permissions, permission_name, require_scope};
 use crate::access::user_record::parse_user_name;
 use crate::cursors::Paginator;
 use crate::object::{Object, covered_key, next_version_draft, record_name, require_live};
-use crate::records::{Records, Step};
-use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Page};
+use crate::records::Step;
+use crate::{BrokerError, BrokerResult, Caller, Page};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::Clock;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::GRANTS_PER_OBJECT_MAX;
 use tertulia_base::names::NamePattern;
-use tertulia_metadata::Catalog;
 use tertulia_protocol::record::{
     Grant, Grantee, Kind, Permission, Queue, Record, RecordKey, Topic,
 };
-use tertulia_security::Keys;
 
 /// The grantee name that matches every user.
 const EVERYONE: &str = "*";
@@ -46,29 +43,13 @@ impl ListedGrant {
 
 /// Lists, sets and deletes grants, including pattern grants.
 pub struct Grants {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
-    catalog: Arc<Catalog>,
-    keys: Arc<Keys>,
-    clock: Arc<dyn Clock>,
 }
 
 impl Grants {
-    pub(crate) fn new(
-        deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
-        lookup: &Arc<Lookup>,
-    ) -> Self {
-        Self {
-            records: records.clone(),
-            access: access.clone(),
-            lookup: lookup.clone(),
-            catalog: deps.registers.catalog().clone(),
-            keys: deps.keys.clone(),
-            clock: deps.clock.clone(),
-        }
+    pub(crate) fn new(ctx: &Context, lookup: &Arc<Lookup>) -> Self {
+        Self { ctx: ctx.clone(), lookup: lookup.clone() }
     }
 
     /// Lists a queue's grants and the pattern grants that match it, sorted by grantee name. The
@@ -171,7 +152,8 @@ impl Grants {
         cursor: Option<&str>,
         limit: i32,
     ) -> BrokerResult<Page<ListedGrant>> {
-        let authorize = |_: &Record, object: &T| self.access.require_owner(caller, name, object);
+        let authorize =
+            |_: &Record, object: &T| self.ctx.access.require_owner(caller, name, object);
         let (_, record) = self.lookup.find_object(caller, name, authorize).await?;
         let (_, object) = require_live::<T>(Some(&record))?;
 
@@ -179,7 +161,7 @@ impl Grants {
         let mut grants: Vec<_> =
             active.map(|(_, grant)| ListedGrant { pattern: None, grant: grant.clone() }).collect();
 
-        let owner = self.catalog.user_by_id(object.owner());
+        let owner = self.ctx.catalog.user_by_id(object.owner());
         let owner = owner.as_ref().and_then(|(_, record)| record.user());
         for mut listed in owner.into_iter().flat_map(|owner| self.listed_pattern_grants(owner)) {
             listed.grant.permissions.retain(|permission| T::PERMISSIONS.contains(permission));
@@ -202,7 +184,7 @@ impl Grants {
     ) -> BrokerResult<Page<ListedGrant>> {
         let parts: [&[u8]; 2] = [b"grants", &generation.0];
         Paginator::new(&parts).sort_and_page(
-            &self.keys,
+            &self.ctx.keys,
             grants,
             cursor,
             limit,
@@ -226,14 +208,14 @@ impl Grants {
         let grant = Grant {
             permissions,
             granted_by: caller.name.to_string(),
-            granted_ms: self.clock.wall_ms(),
+            granted_ms: self.ctx.clock.wall_ms(),
             grantee_name,
         };
 
         let rule =
             |latest: Option<&Arc<Record>>| self.grant_step::<T>(caller, name, &grant, latest);
         let related = grantee_key(&grant.grantee_name);
-        self.records.update_audited(caller, &key, related.as_slice(), rule).await?;
+        self.ctx.records.update_audited(caller, &key, related.as_slice(), rule).await?;
         Ok(grant)
     }
 
@@ -246,7 +228,7 @@ impl Grants {
         latest: Option<&Arc<Record>>,
     ) -> BrokerResult<Step> {
         let (latest, object) = require_live::<T>(latest)?;
-        self.access.require_owner(caller, name, object)?;
+        self.ctx.access.require_owner(caller, name, object)?;
         // An API key can grant only the permissions in its scopes.
         grant.permissions.iter().try_for_each(|permission| require_scope(caller, *permission))?;
         let grantee = self.resolve_grantee(&grant.grantee_name)?;
@@ -266,7 +248,7 @@ impl Grants {
         let new = format_permissions(&grant.permissions);
         let detail = format!("permissions={}->{new}", old.unwrap_or_default());
         caller.audit("grant", T::KIND_NAME, name, &detail);
-        Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
+        Ok(Step::Write(next_version_draft(latest, next, self.ctx.clock.wall_ms())))
     }
 
     async fn delete_grant_on<T: Object>(
@@ -284,12 +266,12 @@ impl Grants {
             had_grant = matches!(step, Step::Write(_));
             Ok(step)
         };
-        self.records.update_with_related(&key, grantee_key(&username).as_slice(), rule).await?;
+        self.ctx.records.update_with_related(&key, grantee_key(&username).as_slice(), rule).await?;
 
         if !had_grant {
             // Another request may have just deleted the grant. Wait until no node still honors it
             // [CachedRecordsExpire].
-            return self.records.wait_until_propagated(&key).await;
+            return self.ctx.records.wait_until_propagated(&key).await;
         }
 
         caller.audit("revoke", T::KIND_NAME, &record_name(&key), "");
@@ -305,7 +287,7 @@ impl Grants {
         latest: Option<&Arc<Record>>,
     ) -> BrokerResult<Step> {
         let (latest, object) = require_live::<T>(latest)?;
-        self.access.require_owner(caller, name, object)?;
+        self.ctx.access.require_owner(caller, name, object)?;
         let grantee = self.resolve_grantee(username)?;
         if !object.grants().contains_key(&grantee) {
             return Ok(Step::Keep(Arc::clone(latest)));
@@ -313,14 +295,15 @@ impl Grants {
 
         let mut next = self.without_stale_grants(object);
         next.grants_mut().remove(&grantee);
-        Ok(Step::Write(next_version_draft(latest, next, self.clock.wall_ms())))
+        Ok(Step::Write(next_version_draft(latest, next, self.ctx.clock.wall_ms())))
     }
 
     fn resolve_grantee(&self, name: &str) -> BrokerResult<Grantee> {
         if name == EVERYONE {
             return Ok(Grantee::Everyone);
         }
-        let record = self.catalog.user(&parse_user_name(name)?).ok_or(BrokerError::UserNotFound)?;
+        let record =
+            self.ctx.catalog.user(&parse_user_name(name)?).ok_or(BrokerError::UserNotFound)?;
         let user = record.user().ok_or(BrokerError::UserNotFound)?;
         Ok(Grantee::User(user.id))
     }
@@ -334,13 +317,13 @@ impl Grants {
     }
 
     fn is_grantee_deleted(&self, grantee: Grantee) -> bool {
-        matches!(grantee, Grantee::User(id) if self.access.is_user_deleted(id))
+        matches!(grantee, Grantee::User(id) if self.ctx.access.is_user_deleted(id))
     }
 
     fn grantee_exists(&self, grantee: Grantee) -> bool {
         match grantee {
             Grantee::Everyone => true,
-            Grantee::User(id) => self.catalog.user_by_id(id).is_some(),
+            Grantee::User(id) => self.ctx.catalog.user_by_id(id).is_some(),
         }
     }
 }

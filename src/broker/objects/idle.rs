@@ -9,23 +9,22 @@
 
 use super::deletions::Deletions;
 use super::lookup::Lookup;
+use crate::access::Context;
 use crate::error::CHANGED_CONCURRENTLY;
-use crate::records::{Records, Step};
+use crate::records::Step;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Outcome};
 use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_metadata::{Catalog, Draft, KeyLocks, Registers};
+use tertulia_metadata::{Draft, KeyLocks};
 use tertulia_protocol::record::{Record, RecordKey, RecordState, Value};
 use tertulia_replication::operations::admin::active_leases::ActiveLeases;
 use tertulia_replication::quorum::coordinator::Coordinator;
-use tokio_util::sync::CancellationToken;
 
 mod expiry;
 #[cfg(test)]
@@ -69,37 +68,27 @@ pub(super) fn require_not_expiring(latest: Option<&Arc<Record>>) -> BrokerResult
 
 /// Records the uses of temporary queues and subscriptions, and deletes the idle ones.
 pub struct IdleExpiry {
-    records: Arc<Records>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     deletions: Arc<Deletions>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
     coordinator: Arc<Coordinator>,
     leases: Arc<ActiveLeases>,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
-    stopping: CancellationToken,
     renewals: Renewals,
 }
 
 impl IdleExpiry {
     pub(crate) fn new(
+        ctx: &Context,
         deps: &BrokerDeps,
-        records: &Arc<Records>,
         lookup: &Arc<Lookup>,
         deletions: &Arc<Deletions>,
     ) -> Self {
         Self {
-            records: records.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             deletions: deletions.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
             coordinator: deps.replication.coordinator.clone(),
             leases: deps.replication.operations.leases.clone(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
-            stopping: deps.stopping.clone(),
             renewals: Renewals::default(),
         }
     }
@@ -141,16 +130,17 @@ impl IdleExpiry {
             return Ok(());
         }
         self.record_use(key).await?;
-        let exists = self.catalog.live(key).is_some_and(|it| it.generation == record.generation);
+        let exists =
+            self.ctx.catalog.live(key).is_some_and(|it| it.generation == record.generation);
         if exists { Ok(()) } else { Err(CHANGED_CONCURRENTLY) }
     }
 
     fn needs_renewal(&self, key: &RecordKey) -> bool {
-        let Some(record) = self.catalog.live(key) else { return false };
+        let Some(record) = self.ctx.catalog.live(key) else { return false };
         let Some(idle_seconds) = record.idle_seconds() else { return false };
         let started_ms = self.renewals.started_ms().get(&record.generation).copied();
         let until_ms = started_ms.map(|ms| ms + renewal_interval_ms(idle_seconds));
-        until_ms.is_none_or(|ms| ms <= self.clock.boottime_ms())
+        until_ms.is_none_or(|ms| ms <= self.ctx.clock.boottime_ms())
             && rule_on(Rule::UseRenewsTheRecord)
     }
 
@@ -162,15 +152,15 @@ impl IdleExpiry {
 
         // Any version after the confirmed one is decided after `started_ms`, so it does not matter
         // which node writes it.
-        let started_ms = self.clock.boottime_ms();
-        self.records.confirm(key).await?;
-        let Some(confirmed) = self.catalog.live(key) else { return Ok(()) };
+        let started_ms = self.ctx.clock.boottime_ms();
+        self.ctx.records.confirm(key).await?;
+        let Some(confirmed) = self.ctx.catalog.live(key) else { return Ok(()) };
         let rule = |latest: Option<&Arc<Record>>| match latest {
             Some(latest) if latest.version == confirmed.version => Ok(Step::Write(renewed(latest))),
             Some(latest) => Ok(Step::Keep(Arc::clone(latest))),
             None => Err(CHANGED_CONCURRENTLY),
         };
-        let record = self.records.update(key, rule).await?;
+        let record = self.ctx.records.update(key, rule).await?;
 
         self.renewals.started_ms().insert(record.generation, started_ms);
         metrics::counter!("tertulia_idle_renewals_total").increment(1);

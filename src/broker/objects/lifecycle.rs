@@ -4,13 +4,14 @@ pub(super) mod history;
 pub(crate) mod readers;
 
 use super::lookup::Lookup;
+use crate::access::Context;
 use crate::effects::{self, Savepoint};
-use crate::records::{Records, Step, free_draft};
+use crate::records::{Step, free_draft};
 use crate::{BrokerDeps, BrokerError, BrokerResult};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, UserId};
-use tertulia_metadata::{Catalog, Draft};
+use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
     DeletionState, Kind, Phase, Record, RecordKey, RecordState, Subscription, Value,
 };
@@ -21,18 +22,16 @@ pub(super) const DELETE_BATCH_SIZE: usize = 100;
 
 /// Activates and removes subscriptions, and keeps each topic's subscription set in step.
 pub(crate) struct SubscriptionLifecycle {
-    records: Arc<Records>,
+    ctx: Context,
     lookup: Arc<Lookup>,
-    catalog: Arc<Catalog>,
     subscription_sets: Arc<Subscriptions>,
 }
 
 impl SubscriptionLifecycle {
-    pub(crate) fn new(deps: &BrokerDeps, records: &Arc<Records>, lookup: &Arc<Lookup>) -> Self {
+    pub(crate) fn new(ctx: &Context, deps: &BrokerDeps, lookup: &Arc<Lookup>) -> Self {
         Self {
-            records: records.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
-            catalog: deps.registers.catalog().clone(),
             subscription_sets: deps.replication.operations.subscriptions.clone(),
         }
     }
@@ -55,14 +54,14 @@ impl SubscriptionLifecycle {
     /// Deletes the subscriptions that read a sealed topic or deliver into a sealed queue. Runs
     /// before the name of that topic or queue is freed.
     pub(super) async fn delete_dependents(&self, stream: Generation) -> BrokerResult<()> {
-        let mut subscriptions = self.catalog.subscriptions_of(stream);
-        subscriptions.extend(self.catalog.links_into(stream));
+        let mut subscriptions = self.ctx.catalog.subscriptions_of(stream);
+        subscriptions.extend(self.ctx.catalog.links_into(stream));
         self.remove_subscriptions(subscriptions).await
     }
 
     /// Deletes the subscriptions of a user who is being deleted.
     pub(super) async fn delete_subscriptions_owned_by(&self, user: UserId) -> BrokerResult<()> {
-        self.remove_subscriptions(self.catalog.subscriptions_owned_by(user)).await
+        self.remove_subscriptions(self.ctx.catalog.subscriptions_owned_by(user)).await
     }
 
     async fn remove_subscriptions(
@@ -84,7 +83,7 @@ impl SubscriptionLifecycle {
         record: &Record,
     ) -> BrokerResult<()> {
         let rule = |latest: Option<&Arc<Record>>| seal_unless_transferred(record, latest);
-        match self.records.update(key, rule).await {
+        match self.ctx.records.update(key, rule).await {
             Ok(sealed) => self.finish_subscription_removal(key, &sealed).await,
             Err(BrokerError::SubscriptionNotFound) => Ok(()),
             Err(error) => Err(error),
@@ -105,16 +104,16 @@ impl SubscriptionLifecycle {
             Ok(Step::Write(subscription_draft(latest.generation, RecordState::Live, active)))
         };
         let result = match self.attach_reader(key, starting).await {
-            Ok(()) => self.records.update(key, rule).await,
+            Ok(()) => self.ctx.records.update(key, rule).await,
             Err(error) => Err(error),
         };
 
         if result.is_err() {
             // A concurrent deletion may have tried to remove the subscription from the subscription
             // set before it was added. If the subscription is gone, remove it from the set now.
-            self.records.confirm(key).await?;
+            self.ctx.records.confirm(key).await?;
             let is_same_generation = |it: &Arc<Record>| it.generation == starting.generation;
-            if !self.catalog.live(key).as_ref().is_some_and(is_same_generation) {
+            if !self.ctx.catalog.live(key).as_ref().is_some_and(is_same_generation) {
                 self.detach_reader(key, starting).await?;
             }
         }
@@ -135,7 +134,7 @@ impl SubscriptionLifecycle {
             Some(latest) if is_still_sealed(latest) => Ok(Step::Write(free_draft(latest))),
             _ => Ok(Step::Keep(Arc::clone(sealed))),
         };
-        self.records.update(key, rule).await.map(|_| ())
+        self.ctx.records.update(key, rule).await.map(|_| ())
     }
 
     /// Checks that a new subscription's creator, topic and target queue still exist. A concurrent
@@ -149,7 +148,7 @@ impl SubscriptionLifecycle {
     ) -> BrokerResult<()> {
         let Some(subscription) = record.subscription() else { return Ok(()) };
         let is_live = |generation| {
-            let stream = self.catalog.stream_by_generation(generation);
+            let stream = self.ctx.catalog.stream_by_generation(generation);
             stream.is_some_and(|(_, record)| record.state == RecordState::Live)
         };
 
@@ -157,12 +156,12 @@ impl SubscriptionLifecycle {
         if let Some(target) = target {
             // A deletion that must keep messages relies on this read to be current, so confirm it.
             let queue_key = RecordKey::new(Kind::Queue, &*target.name);
-            self.records.confirm(&queue_key).await?;
+            self.ctx.records.confirm(&queue_key).await?;
         }
 
-        let queue = target.and_then(|it| self.catalog.stream_record(it.generation));
+        let queue = target.and_then(|it| self.ctx.catalog.stream_record(it.generation));
         let deletion = queue.and_then(|it| Some(it.queue()?.deletion));
-        let error = if self.catalog.user_by_id(subscription.owner).is_none() {
+        let error = if self.ctx.catalog.user_by_id(subscription.owner).is_none() {
             BrokerError::Unauthenticated
         } else if !is_live(subscription.topic) {
             BrokerError::TopicNotFound

@@ -3,35 +3,26 @@
 pub(crate) mod subscriptions;
 mod suspension;
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::error::CHANGED_CONCURRENTLY;
 use crate::object::{Object, covered_key, to_entry};
-use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Entry, Outcome};
 use std::slice::from_ref;
 use std::sync::Arc;
 use tertulia_base::ids::Generation;
-use tertulia_metadata::Catalog;
 use tertulia_protocol::op;
 use tertulia_protocol::record::{Permission, Record, RecordKey, RecordState, Topic, Value};
 use tertulia_replication::quorum::coordinator::{Coordinator, StreamRef};
 
 /// Finds queues, topics, subscriptions and their streams. It changes nothing.
 pub struct Lookup {
-    records: Arc<Records>,
-    access: Arc<Access>,
-    catalog: Arc<Catalog>,
+    ctx: Context,
     coordinator: Arc<Coordinator>,
 }
 
 impl Lookup {
-    pub(crate) fn new(deps: &BrokerDeps, records: &Arc<Records>, access: &Arc<Access>) -> Self {
-        Self {
-            records: records.clone(),
-            access: access.clone(),
-            catalog: deps.registers.catalog().clone(),
-            coordinator: deps.replication.coordinator.clone(),
-        }
+    pub(crate) fn new(ctx: &Context, deps: &BrokerDeps) -> Self {
+        Self { ctx: ctx.clone(), coordinator: deps.replication.coordinator.clone() }
     }
 
     /// Looks up a live object by its name in the request path, and checks the request with
@@ -44,12 +35,12 @@ impl Lookup {
     ) -> BrokerResult<(RecordKey, Arc<Record>)> {
         let key = covered_key::<T>(caller, name)?;
         let check = || {
-            let record = self.catalog.live(&key).ok_or(T::NOT_FOUND)?;
+            let record = self.ctx.catalog.live(&key).ok_or(T::NOT_FOUND)?;
             let object = T::from_value(&record.value).ok_or(T::NOT_FOUND)?;
-            self.access.require_covered_owner(caller, name, object)?;
+            self.ctx.access.require_covered_owner(caller, name, object)?;
             authorize(&record, object).map(|()| record)
         };
-        let record = self.records.look_up(from_ref(&key), check).await?;
+        let record = self.ctx.records.look_up(from_ref(&key), check).await?;
         Ok((key, record))
     }
 
@@ -60,7 +51,7 @@ impl Lookup {
         name: &str,
     ) -> BrokerResult<Entry<T>> {
         let authorize =
-            |_: &Record, object: &T| self.access.require_any_permission(caller, name, object);
+            |_: &Record, object: &T| self.ctx.access.require_any_permission(caller, name, object);
         let (key, record) = self.find_object(caller, name, authorize).await?;
         to_entry(&key, record)
     }
@@ -73,8 +64,8 @@ impl Lookup {
         permission: Permission,
     ) -> BrokerResult<Entry<T>> {
         let authorize = |_: &Record, object: &T| {
-            let result = self.access.require_any_permission(caller, name, object);
-            result.or_else(|_| self.access.require(caller, name, object, permission))
+            let result = self.ctx.access.require_any_permission(caller, name, object);
+            result.or_else(|_| self.ctx.access.require(caller, name, object, permission))
         };
         let (key, record) = self.find_object(caller, name, authorize).await?;
         to_entry(&key, record)
@@ -113,7 +104,7 @@ impl Lookup {
     /// or being deleted.
     pub(crate) fn topic_stream(&self, subscription: &Record) -> Option<(Arc<Record>, StreamRef)> {
         let Value::Subscription(value) = &subscription.value else { return None };
-        let record = self.catalog.stream_record(value.topic)?;
+        let record = self.ctx.catalog.stream_record(value.topic)?;
         let topic =
             Topic::from_value(&record.value).filter(|_| record.state == RecordState::Live)?;
         let stream = self.stream_ref(&record, topic).ok()?;
@@ -144,11 +135,11 @@ impl Lookup {
     /// Queries the acceptors to classify a `Sealed` error, which replicas return both for a topic
     /// that is being deleted and for one that they do not know yet.
     async fn sealed_topic_error(&self, topic: Generation) -> BrokerError {
-        let Some((key, _)) = self.catalog.stream_by_generation(topic) else {
+        let Some((key, _)) = self.ctx.catalog.stream_by_generation(topic) else {
             return BrokerError::TopicNotFound;
         };
-        let is_unconfirmed = self.records.confirm(&key).await.is_err();
-        if is_unconfirmed || self.catalog.live(&key).is_some_and(|it| it.generation == topic) {
+        let is_unconfirmed = self.ctx.records.confirm(&key).await.is_err();
+        if is_unconfirmed || self.ctx.catalog.live(&key).is_some_and(|it| it.generation == topic) {
             CHANGED_CONCURRENTLY
         } else {
             BrokerError::TopicNotFound
@@ -157,14 +148,15 @@ impl Lookup {
 
     /// Returns the live or sealed record of the queue or subscription with this generation.
     pub(crate) fn reader_record(&self, generation: Generation) -> Option<(RecordKey, Arc<Record>)> {
-        self.catalog
+        self.ctx
+            .catalog
             .stream_by_generation(generation)
-            .or_else(|| self.catalog.subscription_by_generation(generation))
+            .or_else(|| self.ctx.catalog.subscription_by_generation(generation))
     }
 
     /// Returns whether this node is the dispatcher of a live queue or topic.
     pub(crate) fn dispatches(&self, stream: Generation) -> bool {
-        let stream = self.catalog.stream_record(stream).and_then(|it| self.live_stream(&it));
+        let stream = self.ctx.catalog.stream_record(stream).and_then(|it| self.live_stream(&it));
         stream.is_some_and(|stream| {
             self.coordinator.is_replica(&stream) && self.coordinator.is_dispatcher(&stream)
         })

@@ -2,23 +2,22 @@
 
 use super::deletions::Deletions;
 use super::lifecycle::SubscriptionLifecycle;
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::user_record::{user_draft, user_key};
 use crate::access::users::Users;
 use crate::access::users::last_admin::is_enabled_admin;
 use crate::effects;
 use crate::error::to_unknown_outcome;
 use crate::object::{Object, record_name};
-use crate::records::{Records, Step, free_draft};
+use crate::records::{Step, free_draft};
 use crate::resource_names::ResourceNames;
-use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, check_if_match};
+use crate::{BrokerError, BrokerResult, Caller, Outcome, check_if_match};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::Clock;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::names::UserName;
-use tertulia_metadata::{Catalog, Draft, Registers};
+use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
     Approval, Kind, Queue, Record, RecordKey, RecordState, Topic, User, WorkKind,
 };
@@ -52,34 +51,24 @@ impl OwnershipPolicy {
 
 /// Deletes users without leaving an object that has no owner.
 pub struct Ownership {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     users: Arc<Users>,
     lifecycle: Arc<SubscriptionLifecycle>,
     deletions: Arc<Deletions>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
-    clock: Arc<dyn Clock>,
 }
 
 impl Ownership {
     pub(crate) fn new(
-        deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
+        ctx: &Context,
         users: &Arc<Users>,
         lifecycle: &Arc<SubscriptionLifecycle>,
         deletions: &Arc<Deletions>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             users: users.clone(),
             lifecycle: lifecycle.clone(),
             deletions: deletions.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
-            clock: deps.clock.clone(),
         }
     }
 
@@ -100,24 +89,24 @@ impl Ownership {
         if_match: Option<&str>,
     ) -> BrokerResult<()> {
         caller.audit_attempt(&policy.audit_detail());
-        let (resolved_name, _) = self.access.resolve_user(caller, name, if_match).await?;
+        let (resolved_name, _) = self.ctx.access.resolve_user(caller, name, if_match).await?;
         if resolved_name == caller.name {
             // The next request would recreate the user without its quotas, so reject a token.
             caller.reject_token("delete its own user")?;
         }
 
         // Sync first, or objects that this node does not know yet would be left without an owner.
-        if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
+        if !self.ctx.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
         // The sync may have changed the user or the caller's role, so resolve the user again.
-        let (name, record) = self.access.resolve_user(caller, name, if_match).await?;
+        let (name, record) = self.ctx.access.resolve_user(caller, name, if_match).await?;
         let key = user_key(&name);
         let user = record.user().ok_or(BrokerError::UserNotFound)?;
 
         let check_request = |latest: &Record| {
             check_if_match(if_match, latest)?;
-            if caller.user == user.id { Ok(()) } else { self.access.require_admin(caller) }
+            if caller.user == user.id { Ok(()) } else { self.ctx.access.require_admin(caller) }
         };
         check_request(&record)?;
         self.users.require_another_admin(user)?;
@@ -126,7 +115,7 @@ impl Ownership {
         if let OwnershipPolicy::Transfer(to) = &policy {
             // Only an administrator may transfer, because the queues will count against the new
             // owner's quotas and can dead-letter into that user's queues.
-            self.access.require_admin(caller)?;
+            self.ctx.access.require_admin(caller)?;
             let new_owner = self.resolve_new_owner(user.id, to).await?;
             if new_owner == caller.user {
                 caller.reject_token("transfer resources to its own user")?;
@@ -146,7 +135,7 @@ impl Ownership {
             // remain intact.
             let demote = |latest: &Record, current: &User| {
                 check_request(latest)?;
-                let updated_ms = self.clock.wall_ms();
+                let updated_ms = self.ctx.clock.wall_ms();
                 Ok(user_draft(
                     latest.generation,
                     User { admin: false, updated_ms, ..current.clone() },
@@ -180,14 +169,14 @@ impl Ownership {
 
     /// Stores the suspension in a user's suspended schedules, which can outlive the user's record.
     async fn withhold_suspended_schedules(&self, user: UserId) -> BrokerResult<()> {
-        for (key, record) in self.access.work_records(WorkKind::Schedule) {
+        for (key, record) in self.ctx.access.work_records(WorkKind::Schedule) {
             if !self.must_withhold(user, &record) {
                 continue;
             }
 
             let rule = |latest: Option<&Arc<Record>>| self.withhold_step(user, latest);
-            match self.records.update(&key, rule).await {
-                Ok(_) => self.records.wait_until_propagated(&key).await?,
+            match self.ctx.records.update(&key, rule).await {
+                Ok(_) => self.ctx.records.wait_until_propagated(&key).await?,
                 Err(BrokerError::ScheduleNotFound) => {}
                 Err(error) => return Err(error),
             }
@@ -200,7 +189,7 @@ impl Ownership {
         record.value.work(WorkKind::Schedule).is_some_and(|work| {
             work.user == user
                 && work.approval != Approval::Withheld
-                && self.access.is_suspended(work)
+                && self.ctx.access.is_suspended(work)
         })
     }
 
@@ -259,7 +248,7 @@ impl Ownership {
         let result = self.users.restore_user(key, user, updated).await;
         // The restore fails if another user has taken the name. The objects then have no owner, and
         // only administrators can manage them.
-        if result.is_ok() && self.catalog.user_by_id(user.id).is_some() {
+        if result.is_ok() && self.ctx.catalog.user_by_id(user.id).is_some() {
             Err(to_unknown_outcome(error))
         } else {
             Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })
@@ -293,9 +282,9 @@ impl Ownership {
 
     /// Returns a user's live queues, topics and subscriptions in this node's catalog.
     fn owned_keys(&self, user: UserId) -> Vec<RecordKey> {
-        let mut owned = Queue::owned_by(&self.catalog, user);
-        owned.extend(Topic::owned_by(&self.catalog, user));
-        owned.extend(self.catalog.subscriptions_owned_by(user));
+        let mut owned = Queue::owned_by(&self.ctx.catalog, user);
+        owned.extend(Topic::owned_by(&self.ctx.catalog, user));
+        owned.extend(self.ctx.catalog.subscriptions_owned_by(user));
         owned.retain(|(_, record)| record.state == RecordState::Live);
         owned.into_iter().map(|(key, _)| key).collect()
     }
@@ -306,7 +295,7 @@ impl Ownership {
     async fn confirmed_owned_keys(&self, user: UserId) -> BrokerResult<Vec<RecordKey>> {
         let mut errors = Vec::new();
         for key in self.owned_keys(user) {
-            if let Err(error) = self.records.confirm(&key).await {
+            if let Err(error) = self.ctx.records.confirm(&key).await {
                 // The acceptors of another object may be reachable. Limit the attempts, because
                 // there may be thousands of objects.
                 errors.push(error);
@@ -325,7 +314,7 @@ impl Ownership {
     }
 
     async fn delete_owned_objects<T: Object>(&self, user: UserId) -> BrokerResult<()> {
-        for (key, record) in T::owned_by(&self.catalog, user) {
+        for (key, record) in T::owned_by(&self.ctx.catalog, user) {
             self.deletions.delete_owned_object::<T>(&key, &record).await?;
         }
         Ok(())

@@ -182,19 +182,20 @@ impl Objects {
 
         let parts: [&[u8]; 2] = [b"dead_letter_sources", name.as_bytes()];
         let paginator = Paginator::new(&parts);
-        let after = paginator.decode_cursor(&self.keys, cursor)?.unwrap_or_default();
+        let after = paginator.decode_cursor(&self.ctx.keys, cursor)?.unwrap_or_default();
 
-        let has_permission = self.access.access_filter::<Queue>(caller);
+        let has_permission = self.ctx.access.access_filter::<Queue>(caller);
         let is_listed = |source: &str, queue: &Queue| {
             queue.config.dead_letter_queue.as_deref() == Some(name)
                 && source.as_bytes() > after.as_slice()
                 && has_permission(source, queue)
         };
-        let sources = self.catalog.queues_of(owner).into_iter().filter_map(|(source, record)| {
-            is_listed(source.as_str(), record.queue()?).then(|| source.to_string())
-        });
+        let sources =
+            self.ctx.catalog.queues_of(owner).into_iter().filter_map(|(source, record)| {
+                is_listed(source.as_str(), record.queue()?).then(|| source.to_string())
+            });
         let sources: Vec<String> = sources.take(limit + 1).collect();
-        Ok(paginator.page(&self.keys, sources, limit, |it: &String| it.clone().into_bytes()))
+        Ok(paginator.page(&self.ctx.keys, sources, limit, |it: &String| it.clone().into_bytes()))
     }
 
     /// Updates a queue's mutable settings. A change that can move messages to a dead-letter queue
@@ -226,14 +227,15 @@ impl Objects {
             is_changed = matches!(step, Step::Write(_));
             Ok(step)
         };
-        let record = self.records.update_audited(caller, &key, related.as_slice(), rule).await?;
+        let record =
+            self.ctx.records.update_audited(caller, &key, related.as_slice(), rule).await?;
 
         let policies = [&change.policy, &change.redrive_allow_policy];
         if is_changed {
             self.wake_consumers(record.generation, SubscriptionId::QUEUE).await;
         } else if policies.into_iter().flatten().any(|it| !it.is_empty()) {
             // This may be the retry of a request that has not reached all nodes, so wait for them.
-            self.records.wait_until_propagated(&key).await?;
+            self.ctx.records.wait_until_propagated(&key).await?;
         }
         to_entry(&key, record)
     }
@@ -248,7 +250,7 @@ impl Objects {
         latest: Option<&Arc<Record>>,
     ) -> BrokerResult<Step> {
         let (latest, queue) = require_live::<Queue>(latest)?;
-        self.access.require(caller, name.as_str(), queue, Permission::Manage)?;
+        self.ctx.access.require(caller, name.as_str(), queue, Permission::Manage)?;
         check_if_match(if_match, latest)?;
 
         let config = change.update(&queue.config)?;
@@ -256,7 +258,7 @@ impl Objects {
 
         // Some settings can delete the queue or move its messages, so they need more than `manage`.
         if config.idle_seconds != queue.config.idle_seconds {
-            self.access.require_owner(caller, name.as_str(), queue)?;
+            self.ctx.access.require_owner(caller, name.as_str(), queue)?;
         }
         self.check_dead_letter_queue(name, queue.owner, change.dead_letter_queue.as_deref())?;
         if config.dead_letter_queue != queue.config.dead_letter_queue {
@@ -264,13 +266,13 @@ impl Objects {
             self.require_dead_letter_access(caller, name.as_str(), target)?;
         }
         if affects_dead_letters(&queue.config, &config) {
-            self.access.require(caller, name.as_str(), queue, Permission::Receive)?;
+            self.ctx.access.require(caller, name.as_str(), queue, Permission::Receive)?;
         }
 
         if config == queue.config {
             return Ok(Step::Keep(Arc::clone(latest)));
         }
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         let draft = next_version_draft(latest, queue.clone().with_config(config, now_ms), now_ms);
         let detail = format_update(change, &queue.config);
         caller.audit("update_queue", "queue", name.as_str(), &detail);
@@ -299,7 +301,8 @@ impl Objects {
                 ));
             }
 
-            let record = QueueName::parse(&name).ok().and_then(|name| self.catalog.queue(&name));
+            let record =
+                QueueName::parse(&name).ok().and_then(|name| self.ctx.catalog.queue(&name));
             let queue = record.as_ref().and_then(|record| record.queue());
             if hop == 0 && queue.is_none_or(|queue| queue.owner != owner) {
                 return reject(format!(
@@ -326,10 +329,10 @@ impl Objects {
         dead_letter_queue: Option<&str>,
     ) -> BrokerResult<()> {
         let Some(name) = dead_letter_queue else { return Ok(()) };
-        let record = QueueName::parse(name).ok().and_then(|name| self.catalog.queue(&name));
+        let record = QueueName::parse(name).ok().and_then(|name| self.ctx.catalog.queue(&name));
         let Some(queue) = record.as_ref().and_then(|record| record.queue()) else { return Ok(()) };
 
-        self.access.require(caller, name, queue, Permission::Send)?;
+        self.ctx.access.require(caller, name, queue, Permission::Send)?;
         if queue.config.allows_dead_letters_of(source) {
             return Ok(());
         }
@@ -358,26 +361,26 @@ impl Objects {
         declaration: &QueueDeclaration,
         previous: Option<&Arc<Record>>,
     ) -> BrokerResult<Draft> {
-        if self.catalog.count_queues_of(caller.user) >= QUEUES_PER_USER_MAX {
+        if self.ctx.catalog.count_queues_of(caller.user) >= QUEUES_PER_USER_MAX {
             return Err(BrokerError::QuotaExceeded {
                 resource: "queues",
                 limit: QUEUES_PER_USER_MAX,
             });
         }
-        self.access.check_queue_quota(caller.user, 1)?;
+        self.ctx.access.check_queue_quota(caller.user, 1)?;
         let config = declaration.config(name)?;
 
-        let rng = &*self.rng;
+        let rng = &*self.ctx.rng;
         let generation = match previous {
             Some(previous) if !rule_on(Rule::DataIsKeyedByGeneration) => previous.generation,
             _ => Generation::random(rng),
         };
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         let queue = QueueInit {
             owner: caller.user,
             config,
             deletion: DeletionState::NotRequested,
-            data_key: self.keys.wrap(generation, &DataKey::generate(rng), rng),
+            data_key: self.ctx.keys.wrap(generation, &DataKey::generate(rng), rng),
             grants: BTreeMap::new(),
             created_ms: now_ms,
             updated_ms: now_ms,

@@ -1,20 +1,16 @@
 //! Lets administrators reserve prefixes for users.
 
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::name_policy::find_reservation;
 use crate::audit::safe_name;
 use crate::cursors::{Paginator, page_limit};
 use crate::object::{EXCHANGE_PREFIX, Object, key_name, record_name};
-use crate::records::Records;
-use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, OwnerError, Page};
-use std::sync::Arc;
+use crate::{BrokerError, BrokerResult, Caller, Outcome, OwnerError, Page};
 use tertulia_base::boxed;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits::{PROPOSAL_TIMEOUT, RESERVATIONS_MAX};
 use tertulia_base::names::NamePattern;
-use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::record::{Kind, NamePolicy, Queue, Record, RecordKey, Topic, UserRef};
-use tertulia_security::Keys;
 
 /// The maximum number of conflicts that a reservation lists. The rest are counted.
 const CONFLICTS_MAX: usize = 100;
@@ -41,22 +37,12 @@ pub struct Conflict {
 
 /// Manages the name policy. Every operation requires an administrator.
 pub struct Reservations {
-    records: Arc<Records>,
-    access: Arc<Access>,
-    catalog: Arc<Catalog>,
-    registers: Arc<Registers>,
-    keys: Arc<Keys>,
+    ctx: Context,
 }
 
 impl Reservations {
-    pub(crate) fn new(deps: &BrokerDeps, records: &Arc<Records>, access: &Arc<Access>) -> Self {
-        Self {
-            records: records.clone(),
-            access: access.clone(),
-            catalog: deps.registers.catalog().clone(),
-            registers: deps.registers.clone(),
-            keys: deps.keys.clone(),
-        }
+    pub(crate) fn new(ctx: &Context) -> Self {
+        Self { ctx: ctx.clone() }
     }
 
     /// Reserves a prefix for the user called `owner`. Once this returns, every node enforces it.
@@ -74,24 +60,24 @@ impl Reservations {
         let detail = format!("owner={}", safe_name(owner));
         caller.audit_attempt(&detail);
 
-        self.access.confirm_admin(caller).await?;
+        self.ctx.access.confirm_admin(caller).await?;
         let prefix = parse_prefix(pattern)?;
-        let owner = self.access.find_owner(owner).await?;
+        let owner = self.ctx.access.find_owner(owner).await?;
         if owner.id == caller.user {
             caller.reject_token("reserve names for its own user")?;
         }
 
         let deleted = self.deleted_holder(prefix).await?;
         let change = |policy: &mut NamePolicy| reserve(policy, prefix, &owner, deleted);
-        self.access.change_name_policy(change).await?;
+        self.ctx.access.change_name_policy(change).await?;
         caller.audit("reserve", "pattern", pattern.as_str(), &detail);
 
         // A conflicting object may have just been created through another node, so sync before
         // listing the conflicts.
-        if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
+        if !self.ctx.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
         }
-        Ok(self.access.with_name_policy(|policy| self.describe(policy, prefix, owner.id)))
+        Ok(self.ctx.access.with_name_policy(|policy| self.describe(policy, prefix, owner.id)))
     }
 
     /// Deletes the reservation with exactly this pattern. Succeeds even if there is none.
@@ -100,13 +86,13 @@ impl Reservations {
     /// `Forbidden`, `Invalid`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn delete(&self, caller: &Caller, pattern: &NamePattern) -> BrokerResult<()> {
-        self.access.confirm_admin(caller).await?;
+        self.ctx.access.confirm_admin(caller).await?;
         let prefix = parse_prefix(pattern)?;
         let change = |policy: &mut NamePolicy| {
             policy.reservations.remove(prefix);
             Ok(())
         };
-        self.access.change_name_policy(change).await?;
+        self.ctx.access.change_name_policy(change).await?;
         caller.audit("delete_reservation", "pattern", pattern.as_str(), "");
         Ok(())
     }
@@ -122,32 +108,32 @@ impl Reservations {
         cursor: Option<&str>,
         limit: i32,
     ) -> BrokerResult<Page<Reservation>> {
-        self.access.confirm_admin(caller).await?;
-        self.access.refresh_name_policy().await?;
+        self.ctx.access.confirm_admin(caller).await?;
+        self.ctx.access.refresh_name_policy().await?;
 
         let limit = page_limit(limit)?;
         let parts: [&[u8]; 1] = [b"reservations"];
         let paginator = Paginator::new(&parts);
-        let after = paginator.decode_cursor(&self.keys, cursor)?;
+        let after = paginator.decode_cursor(&self.ctx.keys, cursor)?;
 
-        let items: Vec<Reservation> = self.access.with_name_policy(|policy| {
+        let items: Vec<Reservation> = self.ctx.access.with_name_policy(|policy| {
             let all = policy.reservations.iter();
             let rest = all.filter(|(prefix, _)| Some(prefix.as_bytes()) > after.as_deref());
             rest.take(limit + 1)
                 .map(|(prefix, owner)| self.describe(policy, prefix, owner.id))
                 .collect()
         });
-        Ok(paginator.page(&self.keys, items, limit, |it| it.prefix.clone().into_bytes()))
+        Ok(paginator.page(&self.ctx.keys, items, limit, |it| it.prefix.clone().into_bytes()))
     }
 
     /// Returns the user for whom `prefix` is reserved, if its acceptors confirm that it was deleted
     /// [UnknownIsNotDeleted].
     async fn deleted_holder(&self, prefix: &str) -> BrokerResult<Option<UserId>> {
-        self.access.refresh_name_policy().await?;
-        let holder = self.access.with_name_policy(|it| it.reservations.get(prefix).cloned());
+        self.ctx.access.refresh_name_policy().await?;
+        let holder = self.ctx.access.with_name_policy(|it| it.reservations.get(prefix).cloned());
         let Some(UserRef { id, name }) = holder else { return Ok(None) };
-        self.records.confirm(&RecordKey::new(Kind::User, name)).await?;
-        Ok(self.catalog.user_by_id(id).is_none().then_some(id))
+        self.ctx.records.confirm(&RecordKey::new(Kind::User, name)).await?;
+        Ok(self.ctx.catalog.user_by_id(id).is_none().then_some(id))
     }
 
     fn describe(&self, policy: &NamePolicy, prefix: &str, owner: UserId) -> Reservation {
@@ -155,7 +141,7 @@ impl Reservations {
         all.extend(self.conflicts::<Topic>(policy, prefix));
         Reservation {
             prefix: prefix.to_owned(),
-            owner: self.access.user_name(owner),
+            owner: self.ctx.access.user_name(owner),
             conflicts: all.iter().take(CONFLICTS_MAX).cloned().collect(),
             conflict_count: all.len(),
         }
@@ -171,7 +157,7 @@ impl Reservations {
             })
         };
         let find = |start: &str| {
-            self.catalog.page(T::KIND, start.as_bytes(), None, usize::MAX, &is_conflict)
+            self.ctx.catalog.page(T::KIND, start.as_bytes(), None, usize::MAX, &is_conflict)
         };
 
         let mut records = find(prefix);
@@ -182,7 +168,7 @@ impl Reservations {
         let conflicts = records.iter().map(|(key, record)| Conflict {
             kind: T::KIND_NAME,
             name: record_name(key),
-            owner: owner_of(record).and_then(|id| self.access.user_name(id)),
+            owner: owner_of(record).and_then(|id| self.ctx.access.user_name(id)),
         });
         conflicts.collect()
     }

@@ -11,7 +11,7 @@ use super::lifecycle::history::check_start;
 use super::lifecycle::{SubscriptionLifecycle, live_subscription, subscription_draft};
 use super::lookup::Lookup;
 use super::lookup::subscriptions::{ResolvedSubscription, belongs_to_topic, subscription_keys};
-use crate::access::Access;
+use crate::access::Context;
 use crate::access::owners::count_rejection;
 use crate::access::permissions::{parse_queue_name, require_scope};
 use crate::audit::format_update;
@@ -19,22 +19,20 @@ use crate::cursors::{Paginator, page_limit};
 use crate::effects::{self, Savepoint};
 use crate::error::CHANGED_CONCURRENTLY;
 use crate::object::{Object as _, key_name, optional_queue_key, record_name, require_live};
-use crate::records::{Records, Step};
-use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Entry, Page, check_if_match};
+use crate::records::Step;
+use crate::{BrokerError, BrokerResult, Caller, Entry, Page, check_if_match};
 use std::sync::Arc;
 use tertulia_base::boxed;
-use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::{SUBSCRIPTIONS_PER_TOPIC_MAX, SUBSCRIPTIONS_PER_USER_MAX};
 use tertulia_base::names::QueueName;
 use tertulia_base::shares::is_fair;
-use tertulia_metadata::{Catalog, Draft, KeyLock};
+use tertulia_metadata::{Draft, KeyLock};
 use tertulia_protocol::record::{
     DeletionState, Kind, Permission, Phase, Record, RecordKey, RecordState, Start, Subscription,
     SubscriptionInit, Target, Topic,
 };
 use tertulia_protocol::settings::Change as _;
-use tertulia_security::Keys;
 
 mod change;
 pub mod filter_test;
@@ -56,39 +54,27 @@ struct Declaration<'a> {
 
 /// Creates, lists, updates and deletes subscriptions.
 pub struct Subscriptions {
-    records: Arc<Records>,
-    access: Arc<Access>,
+    ctx: Context,
     lookup: Arc<Lookup>,
     lifecycle: Arc<SubscriptionLifecycle>,
     idle: Arc<IdleExpiry>,
     objects: Arc<Objects>,
-    catalog: Arc<Catalog>,
-    keys: Arc<Keys>,
-    clock: Arc<dyn Clock>,
-    rng: Arc<dyn Rng>,
 }
 
 impl Subscriptions {
     pub(crate) fn new(
-        deps: &BrokerDeps,
-        records: &Arc<Records>,
-        access: &Arc<Access>,
+        ctx: &Context,
         lookup: &Arc<Lookup>,
         lifecycle: &Arc<SubscriptionLifecycle>,
         idle: &Arc<IdleExpiry>,
         objects: &Arc<Objects>,
     ) -> Self {
         Self {
-            records: records.clone(),
-            access: access.clone(),
+            ctx: ctx.clone(),
             lookup: lookup.clone(),
             lifecycle: lifecycle.clone(),
             idle: idle.clone(),
             objects: objects.clone(),
-            catalog: deps.registers.catalog().clone(),
-            keys: deps.keys.clone(),
-            clock: deps.clock.clone(),
-            rng: deps.rng.clone(),
         }
     }
 
@@ -132,9 +118,9 @@ impl Subscriptions {
         // A subscription from another generation of the topic might hold this name. That
         // subscription can be replaced only if its generation is older, so read it first and then
         // check that the topic record is current.
-        let observed = self.catalog.get(&key).as_ref().and_then(generation_in_use);
+        let observed = self.ctx.catalog.get(&key).as_ref().and_then(generation_in_use);
         if observed.is_some() {
-            self.records.confirm(&topic_key).await?;
+            self.ctx.records.confirm(&topic_key).await?;
         }
 
         let declaration =
@@ -142,7 +128,7 @@ impl Subscriptions {
         let rule = |latest: Option<&Arc<Record>>| self.declare_step(caller, &declaration, latest);
         let savepoint = Savepoint::now();
         let guard = self.lock_subscription_limits(caller, &topic_key).await;
-        let result = self.records.declare(caller, &key, &related, rule).await;
+        let result = self.ctx.records.declare(caller, &key, &related, rule).await;
         drop(guard);
         let (is_created, record) = result.inspect_err(count_rejection)?;
 
@@ -165,9 +151,9 @@ impl Subscriptions {
     ) -> BrokerResult<Step> {
         let Declaration { topic_key, key, change, expected, observed } = *declaration;
         let topic_name = key_name(topic_key);
-        let topic_record = self.catalog.live(topic_key);
+        let topic_record = self.ctx.catalog.live(topic_key);
         let (topic_record, topic) = require_live::<Topic>(topic_record.as_ref())?;
-        self.access.require_covered_owner(caller, topic_name, topic)?;
+        self.ctx.access.require_covered_owner(caller, topic_name, topic)?;
 
         if let Some(latest) = latest.filter(|latest| belongs_to_topic(latest, topic_record)) {
             idle::require_not_expiring(Some(latest))?;
@@ -183,7 +169,7 @@ impl Subscriptions {
         let draft = self.new_subscription_draft(caller, topic_record, topic_name, topic, change)?;
         let target = change.delivery.dead_letter_queue.as_deref();
         self.objects.require_dead_letter_access(caller, key_name(key), target)?;
-        self.access.check_attachment(caller, Kind::Topic, topic_name)?;
+        self.ctx.access.check_attachment(caller, Kind::Topic, topic_name)?;
         self.check_link(caller, change)?;
 
         let detail = change.audit_detail();
@@ -209,7 +195,7 @@ impl Subscriptions {
             Topic::from_value(&record.value)
                 .is_some_and(|topic| topic.deletion != DeletionState::Discard)
         };
-        let stream = topic.and_then(|generation| self.catalog.stream_by_generation(generation));
+        let stream = topic.and_then(|generation| self.ctx.catalog.stream_by_generation(generation));
         let is_not_found =
             matches!(error, BrokerError::TopicNotFound | BrokerError::SubscriptionNotFound);
         if is_not_found && !stream.is_some_and(may_survive) {
@@ -266,7 +252,7 @@ impl Subscriptions {
 
         let parts: [&[u8]; 2] = [b"subscriptions", &topic_record.generation.0];
         let paginator = Paginator::new(&parts);
-        let after = paginator.decode_cursor(&self.keys, cursor)?;
+        let after = paginator.decode_cursor(&self.ctx.keys, cursor)?;
 
         let mut entries = Vec::new();
         for (key, record) in self.lookup.visible_subscriptions(caller, &topic_record) {
@@ -280,7 +266,7 @@ impl Subscriptions {
         }
 
         let sort_key = |entry: &Entry<Subscription>| entry.name.clone().into_bytes();
-        Ok(paginator.page(&self.keys, entries, limit, sort_key))
+        Ok(paginator.page(&self.ctx.keys, entries, limit, sort_key))
     }
 
     /// Updates a subscription's mutable settings. The caller must be its creator or an
@@ -319,15 +305,18 @@ impl Subscriptions {
             Ok(step)
         };
         let related = optional_queue_key(change.delivery.dead_letter_queue.as_deref());
-        let record =
-            self.records.update_audited(caller, &resolved.key, related.as_slice(), rule).await?;
+        let record = self
+            .ctx
+            .records
+            .update_audited(caller, &resolved.key, related.as_slice(), rule)
+            .await?;
 
         if is_changed {
             let reader = SubscriptionId::from_generation(record.generation);
             self.objects.wake_consumers(resolved.topic.generation, reader).await;
         } else if change.delivery.filter_policy.is_some() {
             // This may be the retry of a request that has not reached all nodes, so wait for them.
-            self.records.wait_until_propagated(&resolved.key).await?;
+            self.ctx.records.wait_until_propagated(&resolved.key).await?;
         }
         subscription_entry(name, record)
     }
@@ -357,7 +346,7 @@ impl Subscriptions {
             self.objects.require_dead_letter_access(caller, key_name(key), target)?;
         }
 
-        let updated_ms = self.clock.wall_ms();
+        let updated_ms = self.ctx.clock.wall_ms();
         let next =
             Subscription { updated_ms, ..subscription.clone() }.with_config(config, updated_ms);
         if next.config.dead_letter_queue != subscription.config.dead_letter_queue {
@@ -397,7 +386,7 @@ impl Subscriptions {
             let draft = subscription_draft(generation, RecordState::Sealed, subscription.clone());
             Ok(Step::Write(draft))
         };
-        let sealed = self.records.update(&resolved.key, rule).await?;
+        let sealed = self.ctx.records.update(&resolved.key, rule).await?;
 
         self.lifecycle.finish_subscription_removal(&resolved.key, &sealed).await?;
         caller.audit("delete_subscription", "subscription", &record_name(&resolved.key), "");
@@ -412,7 +401,7 @@ impl Subscriptions {
             let (topic, name) = key_name(&key).split_once('/')?;
             Some((topic.to_owned(), name.to_owned()))
         };
-        self.catalog.links_into(queue).into_iter().filter_map(to_names).collect()
+        self.ctx.catalog.links_into(queue).into_iter().filter_map(to_names).collect()
     }
 
     /// Checks that an existing subscription has the requested settings.
@@ -425,10 +414,10 @@ impl Subscriptions {
         change: &SubscriptionChange,
     ) -> BrokerResult<()> {
         let is_own = |subscription: &&Subscription| {
-            self.access.may_act_for(caller, Kind::Topic, topic_name, subscription.owner)
+            self.ctx.access.may_act_for(caller, Kind::Topic, topic_name, subscription.owner)
         };
         let Some(subscription) = latest.subscription().filter(is_own) else {
-            self.access.require(caller, topic_name, topic, Permission::Subscribe)?;
+            self.ctx.access.require(caller, topic_name, topic, Permission::Subscribe)?;
             return Err(BrokerError::AlreadyExists { kind: "subscription" });
         };
         match change.differences(subscription) {
@@ -445,7 +434,7 @@ impl Subscriptions {
         topic: &Topic,
         change: &SubscriptionChange,
     ) -> BrokerResult<Draft> {
-        self.access.require(caller, topic_name, topic, Permission::Subscribe)?;
+        self.ctx.access.require(caller, topic_name, topic, Permission::Subscribe)?;
         let deliver_to = match &change.deliver_to {
             Some(name) => Some(self.resolve_target(caller, name)?),
             None => None,
@@ -456,7 +445,7 @@ impl Subscriptions {
         self.require_dead_letter_queue(caller.user, config.dead_letter_queue.as_deref())?;
         self.check_subscription_limits(caller, topic_record.generation, topic)?;
 
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         check_start(change.start, topic, now_ms)?;
         let mut subscription = SubscriptionInit {
             topic: topic_record.generation,
@@ -473,11 +462,11 @@ impl Subscriptions {
         }
         .build();
         if subscription.deliver_to.is_some() {
-            subscription.approval = self.access.approve(caller, None)?;
+            subscription.approval = self.ctx.access.approve(caller, None)?;
         }
 
         self.lookup.require_stored_grants(topic_name, &subscription)?;
-        Ok(subscription_draft(Generation::random(&*self.rng), RecordState::Live, subscription))
+        Ok(subscription_draft(Generation::random(&*self.ctx.rng), RecordState::Live, subscription))
     }
 
     /// Resolves the queue that a new subscription delivers into. The queue is identified by
@@ -485,9 +474,9 @@ impl Subscriptions {
     /// [LinksAreBoundToGenerations].
     fn resolve_target(&self, caller: &Caller, name: &str) -> BrokerResult<Target> {
         let record =
-            self.catalog.queue(&parse_queue_name(name)?).ok_or(BrokerError::QueueNotFound)?;
+            self.ctx.catalog.queue(&parse_queue_name(name)?).ok_or(BrokerError::QueueNotFound)?;
         let queue = record.queue().ok_or(BrokerError::QueueNotFound)?;
-        self.access.require(caller, name, queue, Permission::Send)?;
+        self.ctx.access.require(caller, name, queue, Permission::Send)?;
         if queue.deletion != DeletionState::NotRequested {
             return Err(BrokerError::Draining);
         }
@@ -497,14 +486,14 @@ impl Subscriptions {
     /// Applies the owner rule for links to a new subscription.
     fn check_link(&self, caller: &Caller, change: &SubscriptionChange) -> BrokerResult<()> {
         let Some(name) = &change.deliver_to else { return Ok(()) };
-        let record = self.catalog.queue(&parse_queue_name(name)?);
-        self.access.check_link(caller, name, require_live(record.as_ref())?.1)
+        let record = self.ctx.catalog.queue(&parse_queue_name(name)?);
+        self.ctx.access.check_link(caller, name, require_live(record.as_ref())?.1)
     }
 
     /// Checks that the dead-letter queue belongs to the subscription's creator.
     fn require_dead_letter_queue(&self, owner: UserId, name: Option<&str>) -> BrokerResult<()> {
         let Some(name) = name else { return Ok(()) };
-        let record = QueueName::parse(name).ok().and_then(|name| self.catalog.queue(&name));
+        let record = QueueName::parse(name).ok().and_then(|name| self.ctx.catalog.queue(&name));
         let queue = record.as_ref().and_then(|record| record.queue());
         if queue.is_some_and(|queue| queue.owner == owner) {
             return Ok(());
@@ -525,16 +514,17 @@ impl Subscriptions {
         topic: &Topic,
     ) -> BrokerResult<()> {
         let exceeded = |resource, limit| Err(BrokerError::QuotaExceeded { resource, limit });
-        let total = self.catalog.count_subscriptions_of(generation);
+        let total = self.ctx.catalog.count_subscriptions_of(generation);
         if total >= SUBSCRIPTIONS_PER_TOPIC_MAX {
             return exceeded("subscriptions per topic", SUBSCRIPTIONS_PER_TOPIC_MAX);
         }
-        if self.catalog.count_subscriptions_owned_by(caller.user) >= SUBSCRIPTIONS_PER_USER_MAX {
+        if self.ctx.catalog.count_subscriptions_owned_by(caller.user) >= SUBSCRIPTIONS_PER_USER_MAX
+        {
             return exceeded("subscriptions per user", SUBSCRIPTIONS_PER_USER_MAX);
         }
 
         if topic.owner != caller.user {
-            let all = self.catalog.subscriptions_of(generation);
+            let all = self.ctx.catalog.subscriptions_of(generation);
             let live = all.iter().filter_map(|(_, record)| record.subscription());
             let own = live.filter(|it| it.owner == caller.user).count();
             if !is_fair(SUBSCRIPTIONS_PER_TOPIC_MAX, total, own, 1) {
@@ -542,7 +532,7 @@ impl Subscriptions {
             }
         }
 
-        self.access.check_queue_quota(caller.user, 1)
+        self.ctx.access.check_queue_quota(caller.user, 1)
     }
 
     /// Serializes the caller's creations if a quota or a fair share applies to them.
@@ -551,11 +541,11 @@ impl Subscriptions {
         caller: &Caller,
         topic: &RecordKey,
     ) -> Option<KeyLock<'_>> {
-        let owner = self.catalog.live(topic).and_then(|record| Some(record.topic()?.owner));
-        if owner == Some(caller.user) && !self.access.has_queue_quota(caller.user) {
+        let owner = self.ctx.catalog.live(topic).and_then(|record| Some(record.topic()?.owner));
+        if owner == Some(caller.user) && !self.ctx.access.has_queue_quota(caller.user) {
             return None;
         }
-        Some(self.access.lock_creations(caller).await)
+        Some(self.ctx.access.lock_creations(caller).await)
     }
 }
 

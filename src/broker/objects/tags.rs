@@ -88,11 +88,11 @@ impl Objects {
 
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, object) = require_live::<T>(latest)?;
-            self.access.require(caller, name, object, Permission::Manage)?;
+            self.ctx.access.require(caller, name, object, Permission::Manage)?;
             check_if_match(if_match, latest)?;
             self.update_tags_step(caller, name, &change, latest, object)
         };
-        to_entry(&key, self.records.update_audited(caller, &key, &[], rule).await?)
+        to_entry(&key, self.ctx.records.update_audited(caller, &key, &[], rule).await?)
     }
 
     /// Returns the step that applies a change to `object`, which is the value of `latest`.
@@ -111,7 +111,7 @@ impl Objects {
         validate(&tags)?;
 
         let next = object.clone().with_tags(tags);
-        let draft = next_version_draft(latest, next, self.clock.wall_ms());
+        let draft = next_version_draft(latest, next, self.ctx.clock.wall_ms());
         caller.audit("update_tags", T::KIND_NAME, name, &change.audit_detail());
         Ok(Step::Write(draft))
     }

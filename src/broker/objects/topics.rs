@@ -161,7 +161,7 @@ impl Objects {
         let rule = |latest: Option<&Arc<Record>>| {
             self.update_topic_step(caller, name, &change, if_match, is_discarding, latest)
         };
-        let record = self.records.update_audited(caller, &key, &[], rule).await?;
+        let record = self.ctx.records.update_audited(caller, &key, &[], rule).await?;
 
         // Also if nothing changed, because this may be the retry of an interrupted request.
         if change.keep_seconds.is_some() {
@@ -181,7 +181,7 @@ impl Objects {
         latest: Option<&Arc<Record>>,
     ) -> BrokerResult<Step> {
         let (latest, topic) = require_live::<Topic>(latest)?;
-        self.access.require(caller, name, topic, Permission::Manage)?;
+        self.ctx.access.require(caller, name, topic, Permission::Manage)?;
         check_if_match(if_match, latest)?;
 
         let config = change.update(&topic.config)?;
@@ -198,7 +198,7 @@ impl Objects {
         let keep_epoch = topic.keep_epoch + u64::from(is_switched);
 
         let next = Topic { config, keep_epoch, ..topic.clone() };
-        let draft = next_version_draft(latest, next, self.clock.wall_ms());
+        let draft = next_version_draft(latest, next, self.ctx.clock.wall_ms());
         caller.audit("update_topic", "topic", name, &format_update(change, &topic.config));
         Ok(Step::Write(draft))
     }
@@ -207,7 +207,7 @@ impl Objects {
     /// The rest would be replayed if it started again.
     async fn is_discarding_history(&self, key: &RecordKey) -> bool {
         let has_stopped = |it: &Topic| it.keep_epoch > 0 && it.config.keep_seconds == 0;
-        let record = self.catalog.get(key).filter(|it| it.topic().is_some_and(has_stopped));
+        let record = self.ctx.catalog.get(key).filter(|it| it.topic().is_some_and(has_stopped));
         let Some(stream) = record.and_then(|it| self.lookup.live_stream(&it)) else { return false };
         self.counter
             .totals(&stream)
@@ -217,7 +217,7 @@ impl Objects {
 
     /// Returns the number of live subscriptions of a topic.
     pub fn count_subscriptions(&self, topic: &Record) -> usize {
-        let subscriptions = self.catalog.subscriptions_of(topic.generation);
+        let subscriptions = self.ctx.catalog.subscriptions_of(topic.generation);
         subscriptions.iter().filter(|(_, record)| record.state == RecordState::Live).count()
     }
 
@@ -227,17 +227,17 @@ impl Objects {
         declaration: &TopicDeclaration,
     ) -> BrokerResult<Draft> {
         let TopicDeclaration { change, defaults, tags, public_permissions, owner: _ } = declaration;
-        if self.catalog.count_topics_of(caller.user) >= TOPICS_PER_USER_MAX {
+        if self.ctx.catalog.count_topics_of(caller.user) >= TOPICS_PER_USER_MAX {
             return Err(BrokerError::QuotaExceeded {
                 resource: "topics",
                 limit: TOPICS_PER_USER_MAX,
             });
         }
-        self.access.check_queue_quota(caller.user, 1)?;
+        self.ctx.access.check_queue_quota(caller.user, 1)?;
 
-        let rng = &*self.rng;
+        let rng = &*self.ctx.rng;
         let generation = Generation::random(rng);
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         let public_grant = (!public_permissions.is_empty()).then(|| Grant {
             permissions: public_permissions.iter().copied().collect(),
             granted_by: caller.name.to_string(),
@@ -253,7 +253,7 @@ impl Objects {
                 keep_epoch: u64::from(config.keep_seconds > 0),
                 config,
                 deletion: DeletionState::NotRequested,
-                data_key: self.keys.wrap(generation, &DataKey::generate(rng), rng),
+                data_key: self.ctx.keys.wrap(generation, &DataKey::generate(rng), rng),
                 grants: public_grant.into_iter().map(|grant| (Grantee::Everyone, grant)).collect(),
                 created_ms: now_ms,
                 updated_ms: now_ms,

@@ -79,7 +79,7 @@ impl Runner {
     /// Returns the purges that this node is responsible for, each with its progress so far.
     fn take_runs(&mut self) -> Vec<Run> {
         let mut previous = std::mem::take(&mut self.runs);
-        let sources = self.purges.catalog.purging_sources();
+        let sources = self.purges.ctx.catalog.purging_sources();
 
         let mut runs = Vec::new();
         for (key, record) in self.takeover.select(sources, |(_, record)| stream_of(record)) {
@@ -127,23 +127,24 @@ impl Task for Runner {
 impl Purges {
     /// Starts finishing purges. Without one, this wakes up only when a record changes.
     pub(crate) fn start_purges(self: Arc<Self>) {
-        self.tasks.clone().start(TASK, move || Runner {
+        self.ctx.tasks.clone().start(TASK, move || Runner {
             purges: self.clone(),
-            takeover: TakeoverScan::new(&self.lookup, &self.catalog),
+            takeover: TakeoverScan::new(&self.lookup, &self.ctx.catalog),
             runs: BTreeMap::new(),
         });
     }
 
     /// Gives a purge its turn. A panic affects no other purge.
     async fn isolate_turn(&self, mut run: Run) -> (Run, BrokerResult<()>) {
-        let result = self.tasks.isolate(TASK, run.stream, self.take_turn(&mut run).boxed()).await;
+        let result =
+            self.ctx.tasks.isolate(TASK, run.stream, self.take_turn(&mut run).boxed()).await;
         (run, result.unwrap_or(Err(BrokerError::Internal)))
     }
 
     async fn take_turn(&self, run: &mut Run) -> BrokerResult<()> {
         let started = Instant::now();
         while started.elapsed() < TURN {
-            let record = self.catalog.stream_record(run.stream);
+            let record = self.ctx.catalog.stream_record(run.stream);
             let stream = record.and_then(|it| self.lookup.live_stream(&it)).ok_or(NO_MAJORITY)?;
 
             match self.purger.advance(&stream, &mut run.purge).await {
@@ -168,7 +169,7 @@ impl Purges {
             let keep = RecordStep::Keep(latest.clone());
             Ok(if was_cleared { set_unfinished_purge(latest, None) } else { keep })
         };
-        self.records.update(&run.key, rule).await?;
+        self.ctx.records.update(&run.key, rule).await?;
 
         if was_cleared {
             let kind = if run.key.kind == Kind::Queue { "queue" } else { "subscription" };

@@ -35,7 +35,7 @@ fn last_outcome(schedule: &Schedule, reported: Option<LastOutcome>, now_ms: u64)
 impl Schedules {
     /// Sets the last outcome of schedules that belong to one queue or topic.
     pub(super) async fn add_last_outcomes(&self, infos: &mut [ScheduleInfo]) {
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         let mut ticked: Vec<&mut ScheduleInfo> = infos.iter_mut().collect();
         ticked.retain(|it| !has_never_ticked(&it.entry.value, now_ms));
         let Some(stream) = ticked.first().map(|it| it.entry.value.stream) else { return };

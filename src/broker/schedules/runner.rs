@@ -166,9 +166,10 @@ impl Task for TickTask {
     async fn step(&mut self) -> Step {
         let Self { schedules, runner, sends, takeover, scan_at } = self;
         if scan_at.is_none_or(|at| at <= Instant::now()) {
-            let streams = takeover.select(schedules.catalog.scheduled_streams(), |stream| *stream);
+            let streams =
+                takeover.select(schedules.ctx.catalog.scheduled_streams(), |stream| *stream);
             schedules.find_due_ticks(runner, &streams);
-            let pause = Duration::from_millis(1_000 - schedules.clock.wall_ms() % 1_000);
+            let pause = Duration::from_millis(1_000 - schedules.ctx.clock.wall_ms() % 1_000);
             *scan_at = (!takeover.is_idle()).then(|| Instant::now() + pause);
             runner.error = runner
                 .timers
@@ -180,8 +181,8 @@ impl Task for TickTask {
             && let Some((stream, ticks)) = runner.waiting.pop_front()
         {
             let sender = schedules.clone();
-            let results =
-                schedules.tasks.spawn_to_completion(async move { sender.send_ticks(ticks).await });
+            let send = async move { sender.send_ticks(ticks).await };
+            let results = schedules.ctx.tasks.spawn_to_completion(send);
             sends.push(results.map(move |results| (stream, results.unwrap_or_default())).boxed());
         }
 
@@ -205,11 +206,11 @@ impl Schedules {
     /// Starts running schedules. The task checks them once a second, which also detects a takeover.
     /// Without a schedule, it wakes up only when a record changes.
     pub(crate) fn start_schedules(self: Arc<Self>) {
-        self.tasks.clone().start(TASK, move || TickTask {
+        self.ctx.tasks.clone().start(TASK, move || TickTask {
             schedules: self.clone(),
             runner: Runner::default(),
             sends: FuturesUnordered::new(),
-            takeover: TakeoverScan::new(&self.lookup, &self.catalog),
+            takeover: TakeoverScan::new(&self.lookup, &self.ctx.catalog),
             scan_at: None,
         });
     }
@@ -230,7 +231,7 @@ impl Schedules {
 
     /// Queues the ticks that are due, and forgets the schedules that this node no longer runs.
     fn find_due_ticks(&self, runner: &mut Runner, streams: &[Generation]) {
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         let mut previous = std::mem::take(&mut runner.timers);
         let mut unpaused = 0_u32;
         let mut failing = 0_u32;
@@ -238,10 +239,10 @@ impl Schedules {
         for stream in streams {
             let mut ticks = Vec::new();
             let is_busy = runner.busy.contains(stream);
-            for (key, record) in self.catalog.schedules_of(*stream) {
+            for (key, record) in self.ctx.catalog.schedules_of(*stream) {
                 let timer = previous.remove(&record.generation).unwrap_or_else(|| {
                     let start = || self.take_over(&key, &record, now_ms);
-                    self.tasks.isolate_sync(TASK, record.generation, start).unwrap_or_default()
+                    self.ctx.tasks.isolate_sync(TASK, record.generation, start).unwrap_or_default()
                 });
                 let timer = runner.timers.entry(record.generation).or_insert(timer);
                 if record.schedule().is_none_or(|it| it.timing.paused) {
@@ -278,7 +279,8 @@ impl Schedules {
         record: &Record,
         now_ms: u64,
     ) -> Option<Tick> {
-        let due = self.tasks.isolate_sync(TASK, record.generation, || timer.due(record, now_ms));
+        let due =
+            self.ctx.tasks.isolate_sync(TASK, record.generation, || timer.due(record, now_ms));
         let Ok(due) = due else {
             // The panic may have left the timer inconsistent, so start a new one.
             *timer = Timer::default();
@@ -311,7 +313,7 @@ impl Schedules {
                     self.outcomes.record(&key, record.generation, outcome);
 
                     let count = timer.failure.as_ref().map_or(0, |it| it.count);
-                    let retry_at = Instant::now() + BACKOFF.after(count).next_delay(&*self.rng);
+                    let retry_at = Instant::now() + BACKOFF.after(count).next_delay(&*self.ctx.rng);
                     timer.failure = Some(Failure { tick, count: count + 1, retry_at, error });
                 }
             }
@@ -321,7 +323,7 @@ impl Schedules {
     async fn send_ticks(&self, ticks: Vec<DueTick>) -> Vec<(DueTick, Attempt)> {
         let send = |due: DueTick| async move {
             let work = self.send_tick(&due).boxed();
-            let result = self.tasks.isolate(TASK, due.record.generation, work).await;
+            let result = self.ctx.tasks.isolate(TASK, due.record.generation, work).await;
             let result = result.unwrap_or_else(|panic| Ok(Attempt::Failed(panic.to_string())));
             (due, result.unwrap_or_else(|error| Attempt::Failed(error.to_string())))
         };
@@ -330,15 +332,15 @@ impl Schedules {
 
     /// Authorizes a tick and stores its message.
     async fn send_tick(&self, due: &DueTick) -> BrokerResult<Attempt> {
-        if self.clock.wall_ms() >= due.tick.deadline_ms {
+        if self.ctx.clock.wall_ms() >= due.tick.deadline_ms {
             return Err(BrokerError::Overloaded { reason: "earlier ticks took too long to send" });
         }
 
         let (_, schedule) = live_schedule(Some(&due.record))?;
         let user = RecordKey::new(Kind::User, schedule.sender_name.as_str());
-        self.records.refresh(&[due.key.clone(), schedule.parent.clone(), user]).await?;
+        self.ctx.records.refresh(&[due.key.clone(), schedule.parent.clone(), user]).await?;
         let parent = self.local_parent(&schedule.parent)?;
-        let is_current = self.catalog.live(&due.key).is_some_and(|it| it == due.record);
+        let is_current = self.ctx.catalog.live(&due.key).is_some_and(|it| it == due.record);
         if !is_current || parent.target.stream.generation != schedule.stream {
             return Ok(Attempt::Outdated);
         }

@@ -164,7 +164,7 @@ impl StatsCollector {
         let options = [query.kind.map_or(u8::MAX, |kind| kind as u8), query.sort as u8];
         let parts: [&[u8]; 3] = [b"backlogs", &options, search.as_bytes()];
         let paginator = Paginator::new(&parts);
-        let after = paginator.decode_cursor(&self.keys, query.cursor.as_deref())?;
+        let after = paginator.decode_cursor(&self.ctx.keys, query.cursor.as_deref())?;
 
         let mut stats = self.lock_stats();
         let table = self.cached_table(&mut stats, caller, query.kind);
@@ -177,7 +177,7 @@ impl StatsCollector {
         let total = rows.len();
         select_page(&mut rows, query.sort, after.as_deref(), limit);
 
-        let at_ms = self.clock.wall_ms();
+        let at_ms = self.ctx.clock.wall_ms();
         let cache_age_ms = uptime_ms.saturating_sub(table.built_ms);
         let with_current_age = |row: &ResourceStats| ResourceStats {
             sample: Sample { at_ms, ..row.sample },
@@ -185,7 +185,7 @@ impl StatsCollector {
             ..row.clone()
         };
         let rows = rows.into_iter().map(with_current_age).collect();
-        let page = paginator.page(&self.keys, rows, limit, |row| row.cursor(query.sort));
+        let page = paginator.page(&self.ctx.keys, rows, limit, |row| row.cursor(query.sort));
         Ok(StatsPage { page, total, stats_age_ms: uptime_ms.saturating_sub(round_ms) })
     }
 
@@ -199,7 +199,7 @@ impl StatsCollector {
     ) -> Arc<StatsTable> {
         // Read the digest before the records, so that a change during the scan invalidates the
         // table.
-        let cache_key = (caller.user, caller.credential.clone(), kind, self.catalog.digest());
+        let cache_key = (caller.user, caller.credential.clone(), kind, self.ctx.catalog.digest());
         if let Some(table) = stats.table.take().filter(|table| table.cache_key == cache_key) {
             return stats.table.insert(table).clone();
         }
@@ -220,7 +220,7 @@ impl StatsCollector {
     /// Returns the queues and subscriptions visible to the caller, or `None` if the caller can see
     /// all of them.
     pub(super) fn visible_generations(&self, caller: &Caller) -> Option<Vec<Generation>> {
-        (!self.access.is_admin(caller)).then(|| {
+        (!self.ctx.access.is_admin(caller)).then(|| {
             let mut visible = Vec::new();
             self.for_each_visible_record(caller, None, &mut |_, record, _| {
                 visible.push(record.generation)
@@ -238,11 +238,12 @@ impl StatsCollector {
         visit: &mut dyn FnMut(&RecordKey, &Record, &[Generation]),
     ) {
         if matches!(kind, None | Some(ResourceKind::Queue)) {
-            let has_permission = self.access.access_filter::<Queue>(caller);
+            let has_permission = self.ctx.access.access_filter::<Queue>(caller);
             let is_visible = |key: &RecordKey, record: &Record| {
                 record.queue().is_some_and(|queue| has_permission(key_name(key), queue))
             };
-            for (key, record) in self.catalog.page(Kind::Queue, b"", None, usize::MAX, &is_visible)
+            for (key, record) in
+                self.ctx.catalog.page(Kind::Queue, b"", None, usize::MAX, &is_visible)
             {
                 visit(&key, &record, &[record.generation]);
             }
@@ -251,8 +252,9 @@ impl StatsCollector {
             return;
         }
 
-        let has_permission = self.access.access_filter::<Topic>(caller);
-        for (key, topic) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &|_, _| true) {
+        let has_permission = self.ctx.access.access_filter::<Topic>(caller);
+        for (key, topic) in self.ctx.catalog.page(Kind::Topic, b"", None, usize::MAX, &|_, _| true)
+        {
             // A subscription is visible to its creator even without a permission on the topic.
             let visible = self.lookup.visible_subscriptions(caller, &topic);
             if kind != Some(ResourceKind::Topic) {
@@ -270,8 +272,8 @@ impl StatsCollector {
             |_: &RecordKey, record: &Record| DeadLetterRoute::target_name(record).is_some();
         let mut routes = DeadLetterRoutes::default();
         for kind in [Kind::Queue, Kind::Subscription] {
-            for (_, record) in self.catalog.page(kind, b"", None, usize::MAX, &has_route) {
-                if let Some(route) = DeadLetterRoute::of(&self.catalog, &record) {
+            for (_, record) in self.ctx.catalog.page(kind, b"", None, usize::MAX, &has_route) {
+                if let Some(route) = DeadLetterRoute::of(&self.ctx.catalog, &record) {
                     routes.targets.insert(route.target.generation);
                     routes.by_source.insert(record.generation, route);
                 }

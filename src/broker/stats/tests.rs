@@ -66,7 +66,7 @@ async fn link_sources_include_topics_that_feed_a_queue_indirectly() {
     let failed = broker.objects.get_queue(&ana, "failed").await.unwrap().record.generation;
     let mail = broker.objects.get_queue(&ana, "mail").await.unwrap().record.generation;
     let topic = broker.objects.get_topic(&ana, "t").await.unwrap().record.generation;
-    let sources = |target| backlogs::link_sources(&broker.stats.catalog, vec![target]);
+    let sources = |target| backlogs::link_sources(&broker.stats.ctx.catalog, vec![target]);
     assert_eq!(sources(failed), BTreeSet::from([mail, topic]));
     assert_eq!(sources(mail), BTreeSet::from([topic]));
     assert!(sources(topic).is_empty());

@@ -10,7 +10,7 @@ const NOTICE_MS: u64 = 10_000;
 impl Webhooks {
     fn is_new(&self, webhook: &Webhook) -> bool {
         webhook.updated_ms >= self.started_ms
-            && self.clock.wall_ms() < webhook.updated_ms + NOTICE_MS
+            && self.ctx.clock.wall_ms() < webhook.updated_ms + NOTICE_MS
     }
 
     /// Resets the last outcome when this node starts to run a webhook.
@@ -19,7 +19,7 @@ impl Webhooks {
         let outcome = if is_first {
             LastOutcome::NOT_RUN
         } else {
-            LastOutcome::after_failover(self.clock.wall_ms())
+            LastOutcome::after_failover(self.ctx.clock.wall_ms())
         };
         self.outcomes.record(key, webhook.revision, outcome);
     }

@@ -87,7 +87,7 @@ impl Task for Supervisor {
 
     async fn step(&mut self) -> Step {
         let Self { webhooks, takeover, states, error } = self;
-        let all = webhooks.catalog.webhook_sources();
+        let all = webhooks.ctx.catalog.webhook_sources();
         let sources = takeover.select(all.clone(), |(_, record)| stream_of(record));
 
         let mut previous = std::mem::take(states);
@@ -98,7 +98,7 @@ impl Task for Supervisor {
                 webhooks.note_takeover(key, webhook);
             }
             let reconcile = || webhooks.reconcile(key, record, webhook, state, error);
-            if let Ok(state) = webhooks.tasks.isolate_sync(TASK, record.generation, reconcile) {
+            if let Ok(state) = webhooks.ctx.tasks.isolate_sync(TASK, record.generation, reconcile) {
                 states.insert(webhook.revision, state);
             }
         }
@@ -126,9 +126,9 @@ impl Task for Supervisor {
 impl Webhooks {
     /// Starts running webhooks. Without one, the task wakes up only when a record changes.
     pub(crate) fn start_webhooks(self: Arc<Self>) {
-        self.tasks.clone().start(TASK, move || Supervisor {
+        self.ctx.tasks.clone().start(TASK, move || Supervisor {
             webhooks: self.clone(),
-            takeover: TakeoverScan::new(&self.lookup, &self.catalog),
+            takeover: TakeoverScan::new(&self.lookup, &self.ctx.catalog),
             states: BTreeMap::new(),
             error: watch::Sender::default(),
         });
@@ -167,7 +167,7 @@ impl Webhooks {
             }
         };
 
-        let stop = self.stopping.child_token();
+        let stop = self.ctx.stopping.child_token();
         if let Some(client) = self.client.clone() {
             let run = Run {
                 webhooks: self.clone(),
@@ -181,7 +181,7 @@ impl Webhooks {
                 failures: AtomicU32::new(0),
                 error: error.clone(),
             };
-            self.tasks.spawn(OnStop::Finish, Box::pin(run.run()));
+            self.ctx.tasks.spawn(OnStop::Finish, Box::pin(run.run()));
         }
         State::Running(stop.clone(), stop.drop_guard())
     }
@@ -191,7 +191,7 @@ impl Run {
     async fn run(self) {
         let _restart = self.stop.clone().drop_guard();
         let work = Box::pin(self.consume());
-        if let Ok(Err(error)) = self.webhooks.tasks.isolate(TASK, self.generation, work).await {
+        if let Ok(Err(error)) = self.webhooks.ctx.tasks.isolate(TASK, self.generation, work).await {
             tracing::warn!(source = key_name(&self.key), %error, "failed to start a webhook; will retry");
             self.error.send_replace(Some(format!("failed to start a webhook: {error}")));
         }
@@ -249,10 +249,10 @@ impl Run {
                 record.subscription().map(|subscription| subscription.config.lease_seconds);
             record.webhook() == Some(&self.webhook)
                 && queue.or(subscription) == Some(lease_seconds)
-                && !webhooks.access.has_suspended(&record, WorkKind::Webhook)
+                && !webhooks.ctx.access.has_suspended(&record, WorkKind::Webhook)
         };
         !rule_on(Rule::WebhooksUseCurrentRecord)
-            || (webhooks.catalog.live(&self.key).is_some_and(is_unchanged)
+            || (webhooks.ctx.catalog.live(&self.key).is_some_and(is_unchanged)
                 && webhooks.receivable_source(&self.caller, self.source.as_source()).is_ok())
     }
 
@@ -310,7 +310,7 @@ impl Run {
         };
 
         count_request(kind.name());
-        let last = LastOutcome::new(kind, self.webhooks.clock.wall_ms(), reason);
+        let last = LastOutcome::new(kind, self.webhooks.ctx.clock.wall_ms(), reason);
         self.webhooks.outcomes.record(&self.key, self.webhook.revision, last);
 
         let Some(reason) = reason else {
@@ -362,7 +362,7 @@ impl Run {
     }
 
     async fn pause(&self, exponent: u32) {
-        sleep(BACKOFF.after(exponent).next_delay(&*self.webhooks.rng)).await;
+        sleep(BACKOFF.after(exponent).next_delay(&*self.webhooks.ctx.rng)).await;
     }
 }
 

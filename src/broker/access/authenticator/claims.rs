@@ -12,13 +12,13 @@ impl Authenticator {
     /// even if the client disconnects. The name is logged only if such a user exists, because
     /// otherwise it may be a password that was typed into the wrong field.
     pub(super) fn audit_password_attempt(&self, name: &str, origin: &RequestOrigin) {
-        let user = UserName::parse(name).ok().filter(|name| self.catalog.user(name).is_some());
+        let user = UserName::parse(name).ok().filter(|name| self.ctx.catalog.user(name).is_some());
         origin.audit.set_claim(user.as_ref().map(UserName::as_str), "password".to_owned());
     }
 
     /// Notes an access key whose signature was not verified.
     pub fn audit_access_key_attempt(&self, id: ApiKeyId, origin: &RequestOrigin) {
-        let record = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
+        let record = self.ctx.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
         let user = record.as_ref().and_then(|record| record.api_key());
         origin.audit.set_claim(user.map(|key| key.user_name.as_str()), format!("api_key/{id}"));
     }
@@ -45,7 +45,7 @@ impl Authenticator {
             },
         };
 
-        let record = key.and_then(|key| self.catalog.live(&key));
+        let record = key.and_then(|key| self.ctx.catalog.live(&key));
         let user = record.as_deref().and_then(holder_name);
         origin.audit.set_claim(user.or(token_user.as_ref().map(UserName::as_str)), credential);
 

@@ -84,7 +84,7 @@ impl Authenticator {
         password: &str,
         origin: &RequestOrigin,
     ) -> BrokerResult<Option<Caller>> {
-        let record = self.catalog.user(&guess.name);
+        let record = self.ctx.catalog.user(&guess.name);
         // Use the current record [PasswordCacheIsVersioned]. Disabled users miss the cache, so
         // timing reveals nothing.
         let Some(user) = record.as_deref().and_then(Record::user).filter(|it| !it.disabled) else {
@@ -159,14 +159,14 @@ impl Authenticator {
             return Err(BrokerError::BadCredentials);
         };
 
-        self.records.refresh(&[user_key(&name)]).await?;
-        self.login_rate.check(&network_of(address), self.clock.boottime_ms())?;
+        self.ctx.records.refresh(&[user_key(&name)]).await?;
+        self.login_rate.check(&network_of(address), self.ctx.clock.boottime_ms())?;
         self.login_limiter.begin(name, address, self.password_cache.fingerprint(password))
     }
 
     /// Counts a password check against the limit of its address.
     fn count_password_check(&self, address: IpAddr) -> BrokerResult<()> {
-        self.login_rate.acquire(&network_of(address), self.clock.boottime_ms())
+        self.login_rate.acquire(&network_of(address), self.ctx.clock.boottime_ms())
     }
 
     /// Hashes the password and settles the guess. Returns the user and the address's hashing permit.
@@ -177,7 +177,7 @@ impl Authenticator {
         mut permit: OwnedSemaphorePermit,
     ) -> BrokerResult<(User, OwnedSemaphorePermit)> {
         let key = user_key(&guess.name);
-        let mut record = self.catalog.live(&key);
+        let mut record = self.ctx.catalog.live(&key);
         let result = self.password_matches(password, record.as_deref()).await;
         if !result.inspect_err(|_| guess.withdraw())? {
             guess.settle(false)?;
@@ -185,12 +185,12 @@ impl Authenticator {
 
             // The local record may be stale, so query its acceptors [NotFoundRequiresQuorum].
             // Unknown names are queried too, for equal timing.
-            self.records.confirm(&key).await?;
-            if self.catalog.live(&key) == record {
+            self.ctx.records.confirm(&key).await?;
+            if self.ctx.catalog.live(&key) == record {
                 return Err(BrokerError::BadCredentials);
             }
 
-            record = self.catalog.live(&key);
+            record = self.ctx.catalog.live(&key);
             permit = self.hash_limiter.acquire(guess.address).await?;
             if !self.password_matches(password, record.as_deref()).await? {
                 return Err(BrokerError::BadCredentials);
@@ -222,7 +222,7 @@ impl Authenticator {
 
     /// Returns whether the user still has the id, password and epoch of `checked`, and is enabled.
     pub(crate) fn is_user_unchanged(&self, name: &UserName, checked: &User) -> bool {
-        self.catalog.user(name).is_some_and(|record| {
+        self.ctx.catalog.user(name).is_some_and(|record| {
             record.user().is_some_and(|current| {
                 current.id == checked.id
                     && current.password_version == checked.password_version

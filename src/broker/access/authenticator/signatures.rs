@@ -57,7 +57,7 @@ impl Authenticator {
     /// # Errors
     /// `Internal` if this node does not list the cluster secret that wraps it.
     pub fn secret_access_key(&self, key: &ApiKey) -> BrokerResult<SecretAccessKey> {
-        let unwrapped = self.keys.unwrap(Generation(key.id.0), &key.signing_secret);
+        let unwrapped = self.ctx.keys.unwrap(Generation(key.id.0), &key.signing_secret);
         unwrapped.as_ref().map(SecretAccessKey::derive).ok_or(BrokerError::Internal)
     }
 
@@ -91,7 +91,7 @@ impl Authenticator {
         }
 
         let network = network_of(caller.origin.address);
-        self.invalid_signature_rate.acquire(&network, self.clock.boottime_ms())?;
+        self.invalid_signature_rate.acquire(&network, self.ctx.clock.boottime_ms())?;
         Err(BrokerError::BadCredentials)
     }
 
@@ -102,7 +102,7 @@ impl Authenticator {
             return Ok(cached.key.verify(string_to_sign, bytes));
         }
 
-        let record = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
+        let record = self.ctx.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
         let api_key = record.as_ref().and_then(|record| record.api_key());
         let secret = self.secret_access_key(api_key.ok_or(BrokerError::Unauthenticated)?)?;
         let key = secret.signing_key(scope);

@@ -24,7 +24,7 @@ impl Authenticator {
         origin: RequestOrigin,
     ) -> BrokerResult<Caller> {
         let claims = self.verify_token(verifier, token, &origin).await?;
-        check_claims(&claims, self.clock.wall_ms())?;
+        check_claims(&claims, self.ctx.clock.wall_ms())?;
 
         let hash = claims.subject_hash();
         let hash = &hash[..SUBJECT_HASH_BYTES];
@@ -38,8 +38,8 @@ impl Authenticator {
         let caller =
             Caller { user, name, is_admin, credential: Credential::Token { claims }, origin };
         let disabled = || invalid_token("belongs to a disabled user; ask an administrator");
-        let check = || self.access.with_caller(&caller, |_| ()).ok_or_else(disabled);
-        self.records.look_up(&[user_key(&caller.name)], check).await?;
+        let check = || self.ctx.access.with_caller(&caller, |_| ()).ok_or_else(disabled);
+        self.ctx.records.look_up(&[user_key(&caller.name)], check).await?;
 
         if is_created {
             caller.audit("first_use", "user", caller.name.as_str(), "");
@@ -63,10 +63,10 @@ impl Authenticator {
         }
 
         let network = network_of(origin.address);
-        self.invalid_token_rate.check(&network, self.clock.boottime_ms())?;
+        self.invalid_token_rate.check(&network, self.ctx.clock.boottime_ms())?;
         let result = verifier.verify(token).await;
         if matches!(result, Err(BrokerError::InvalidToken { .. })) {
-            self.invalid_token_rate.acquire(&network, self.clock.boottime_ms())?;
+            self.invalid_token_rate.acquire(&network, self.ctx.clock.boottime_ms())?;
         }
         result
     }
@@ -74,7 +74,7 @@ impl Authenticator {
     /// Finds the user with this subject hash. A user keeps its name if the username claim changes,
     /// so a rename at the provider does not escape quotas or re-enable the user.
     fn find_subject(&self, hash: &[u8]) -> Option<(UserName, UserId)> {
-        let (name, record) = self.catalog.user_by_id_prefix(hash)?;
+        let (name, record) = self.ctx.catalog.user_by_id_prefix(hash)?;
         Some((name, record.user().filter(|user| user.is_oidc())?.id))
     }
 
@@ -91,18 +91,18 @@ impl Authenticator {
     ) -> BrokerResult<((UserName, UserId), bool)> {
         let name = claims.new_user_name()?;
         let subject = hash.to_vec();
-        self.name_conflict_rate.check(&subject, self.clock.boottime_ms())?;
+        self.name_conflict_rate.check(&subject, self.ctx.clock.boottime_ms())?;
 
         // Another node may know the user already, under an earlier name, so catch up first.
-        if !self.registers.wait_for_sync(limits::PROPOSAL_TIMEOUT).await {
+        if !self.ctx.registers.wait_for_sync(limits::PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
         if let Some(found) = self.find_subject(hash) {
             return Ok((found, false));
         }
 
-        let rng = &*self.rng;
-        let now_ms = self.clock.wall_ms();
+        let rng = &*self.ctx.rng;
+        let now_ms = self.ctx.clock.wall_ms();
         let mut id = UserId::random(rng);
         id.0[..hash.len()].copy_from_slice(hash);
         let user = User { quotas: self.default_quotas, ..User::new(id, now_ms) };
@@ -110,12 +110,12 @@ impl Authenticator {
             Some(record) if record.state != RecordState::Free => Ok(Step::Keep(Arc::clone(record))),
             _ => Ok(Step::Write(user_draft(Generation::random(rng), user.clone()))),
         };
-        crate::effects::untracked(self.records.update(&user_key(&name), rule)).await?;
+        crate::effects::untracked(self.ctx.records.update(&user_key(&name), rule)).await?;
 
         if let Some((name, user)) = self.find_subject(hash) {
             return Ok(((name, user), user == id));
         }
-        self.name_conflict_rate.acquire(&subject, self.clock.boottime_ms())?;
+        self.name_conflict_rate.acquire(&subject, self.ctx.clock.boottime_ms())?;
         Err(invalid_token(
             "has a username that belongs to another subject; ask an administrator to delete that user",
         ))

@@ -51,7 +51,7 @@ impl Credentials {
     ) -> BrokerResult<(Token, ApiKey)> {
         caller.reject_token("create API keys")?;
 
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         check_name(name)?;
         if scopes.as_ref().is_some_and(BTreeSet::is_empty) {
             let message = "API key scopes must not be empty; list at least one permission, or omit `scopes` for an unrestricted key";
@@ -63,17 +63,18 @@ impl Credentials {
         }
         self.check_expiry_limit(caller, expires_ms)?;
         let owner = match owner {
-            Some(name) => Some(self.access.find_owner(name).await?),
+            Some(name) => Some(self.ctx.access.find_owner(name).await?),
             None => None,
         };
 
-        let _guard = self.access.lock_creations(caller).await;
+        let _guard = self.ctx.access.lock_creations(caller).await;
         // Read the epoch before revalidating the caller, so that the key cannot survive a
         // concurrent password change.
         let epoch = self
+            .ctx
             .access
             .with_caller(caller, |user| user.keys_epoch)
-            .filter(|_| self.access.is_credential_valid(caller))
+            .filter(|_| self.ctx.access.is_credential_valid(caller))
             .ok_or(BrokerError::Unauthenticated)?;
 
         let is_active = |(_, record): &(RecordKey, Arc<Record>)| match &record.value {
@@ -84,11 +85,11 @@ impl Credentials {
             _ => false,
         };
         let (active, expired): (Vec<_>, Vec<_>) =
-            self.catalog.api_keys_of(caller.user).into_iter().partition(is_active);
+            self.ctx.catalog.api_keys_of(caller.user).into_iter().partition(is_active);
         // Expired keys are normally kept for a day. Delete them early if there are too many.
         if expired.len() >= API_KEYS_PER_USER_MAX {
             let keys = expired.into_iter().map(|(key, _)| key).collect();
-            crate::effects::untracked(self.records.free_all(keys)).await?;
+            crate::effects::untracked(self.ctx.records.free_all(keys)).await?;
         }
         if active.len() >= API_KEYS_PER_USER_MAX {
             return Err(BrokerError::QuotaExceeded {
@@ -97,8 +98,8 @@ impl Credentials {
             });
         }
 
-        let (token, hash) = tertulia_security::generate_token(TokenKind::ApiKey, &*self.rng);
-        let secret = DataKey::generate(&*self.rng);
+        let (token, hash) = tertulia_security::generate_token(TokenKind::ApiKey, &*self.ctx.rng);
+        let secret = DataKey::generate(&*self.ctx.rng);
         let api_key = ApiKey {
             owner,
             ..ApiKeyInit {
@@ -111,7 +112,7 @@ impl Credentials {
                 scopes,
                 epoch,
                 names,
-                signing_secret: self.keys.wrap(Generation(hash), &secret, &*self.rng),
+                signing_secret: self.ctx.keys.wrap(Generation(hash), &secret, &*self.ctx.rng),
             }
             .build()
         };
@@ -127,7 +128,7 @@ impl Credentials {
     /// Rejects a new key that would outlive the key used to create it.
     fn check_expiry_limit(&self, caller: &Caller, expires_ms: Option<u64>) -> BrokerResult<()> {
         let Credential::ApiKey { id, .. } = &caller.credential else { return Ok(()) };
-        let caller_key = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
+        let caller_key = self.ctx.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
         match caller_key.and_then(|record| record.api_key()?.expires_ms) {
             Some(limit_ms) if expires_ms.is_none_or(|new_ms| new_ms > limit_ms) => {
                 let message = "the new API key would outlive the key used to create it; set `expires_at` no later than that key's expiry";

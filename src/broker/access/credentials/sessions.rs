@@ -66,8 +66,8 @@ impl Credentials {
         let ttl_ms = session_ttl_ms(options.ttl_seconds)?;
         let (name, user) = self.authenticator.check_password(name, password, &origin).await?;
 
-        let (token, hash) = tertulia_security::generate_token(TokenKind::Session, &*self.rng);
-        let now_ms = self.clock.wall_ms();
+        let (token, hash) = tertulia_security::generate_token(TokenKind::Session, &*self.ctx.rng);
+        let now_ms = self.ctx.clock.wall_ms();
         let session = SessionInit {
             id: SessionId(hash),
             user: user.id,
@@ -78,7 +78,7 @@ impl Credentials {
             epoch: user.sessions_epoch,
             is_address_bound: options.is_address_bound,
             kernel_boot_id: self.kernel_boot_id,
-            expires_boottime_ms: self.clock.boottime_ms() + ttl_ms,
+            expires_boottime_ms: self.ctx.clock.boottime_ms() + ttl_ms,
         }
         .build();
 
@@ -87,14 +87,14 @@ impl Credentials {
         self.add_credential(&key, Value::Session(session.clone())).await?;
         // A concurrent password change or disabling of the user also revokes this session.
         if !self.authenticator.is_user_unchanged(&name, &user) {
-            self.records.free(&key).await?;
+            self.ctx.records.free(&key).await?;
             savepoint.mark_rolled_back();
             return Err(BrokerError::BadCredentials);
         }
 
         let caller = password_caller(name.clone(), &user, &origin);
         caller.audit("login", "session", &session.id.to_string(), "");
-        if self.catalog.sessions_of(user.id).len() > SESSIONS_PER_USER_MAX {
+        if self.ctx.catalog.sessions_of(user.id).len() > SESSIONS_PER_USER_MAX {
             self.over_limit_users.insert(user.id);
         }
         Ok(NewSession { token, session, user_name: name.to_string() })
@@ -109,7 +109,7 @@ impl Credentials {
         let Credential::Session { key, id } = &caller.credential else {
             return Err(BrokerError::SessionNotFound);
         };
-        self.records.revoke(key).await?;
+        self.ctx.records.revoke(key).await?;
         caller.audit("logout", "session", &id.to_string(), "");
         Ok(())
     }
@@ -128,16 +128,18 @@ impl Credentials {
     /// `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn revoke_excess_sessions(&self) -> BrokerResult<usize> {
-        let now_ms = self.clock.wall_ms();
+        let now_ms = self.ctx.clock.wall_ms();
         let mut excess = Vec::new();
         for user in self.over_limit_users.take() {
             excess.extend(self.excess_sessions(user, now_ms));
         }
 
         // Freeing a record erases its session, so read the ids for the audit log first.
-        let ids: Vec<_> =
-            excess.iter().filter_map(|key| Some(self.catalog.live(key)?.session()?.id)).collect();
-        let result = self.records.free_all(excess).await;
+        let ids: Vec<_> = excess
+            .iter()
+            .filter_map(|key| Some(self.ctx.catalog.live(key)?.session()?.id))
+            .collect();
+        let result = self.ctx.records.free_all(excess).await;
 
         let outcome = if result.is_ok() { AuditOutcome::Ok } else { AuditOutcome::Unknown };
         for id in ids {
@@ -148,15 +150,15 @@ impl Credentials {
 
     /// Returns the keys of the sessions to revoke so that a user is within the limit.
     fn excess_sessions(&self, user: UserId, now_ms: u64) -> Vec<RecordKey> {
-        let mut sessions = self.catalog.sessions_of(user);
-        let found = self.catalog.user_by_id(user);
+        let mut sessions = self.ctx.catalog.sessions_of(user);
+        let found = self.ctx.catalog.user_by_id(user);
         let owner = found.as_ref().and_then(|(_, record)| record.user());
 
         // Revoke invalid and future-dated sessions first. A future-dated session comes from a
         // clock that was ahead, and would otherwise outlive every new session.
         let is_worth_keeping = |session: &Session| {
             session.created_ms <= now_ms
-                && !self.access.has_expired(session, now_ms)
+                && !self.ctx.access.has_expired(session, now_ms)
                 && owner.is_none_or(|owner| owner.is_session_valid(session))
         };
         sessions.sort_by_key(|(_, record)| record.session().is_none_or(is_worth_keeping));

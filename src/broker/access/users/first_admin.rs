@@ -24,20 +24,20 @@ const INTERNAL_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 impl Users {
     /// Returns whether, as far as this node knows, the cluster still needs its first administrator.
     pub fn needs_first_admin(&self) -> bool {
-        self.catalog.count_admins() == 0
+        self.ctx.catalog.count_admins() == 0
             && !self.settings.has_configured_admin
-            && !self.catalog.is_partial()
+            && !self.ctx.catalog.is_partial()
     }
 
     /// Accepts the setup token until the cluster has an administrator.
     pub(super) async fn check_setup_token(&self, token: &str) -> BrokerResult<()> {
-        if !self.keys.is_setup_token(token) {
+        if !self.ctx.keys.is_setup_token(token) {
             return Err(BrokerError::SetupTokenRejected);
         }
 
         // A node that has just joined or was offline may not know about the administrators yet, so
         // let it catch up first.
-        if !self.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await {
+        if !self.ctx.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
         if self.needs_first_admin() { Ok(()) } else { Err(BrokerError::SetupTokenRejected) }
@@ -51,11 +51,11 @@ impl Users {
         name: &UserName,
         savepoint: Savepoint,
     ) -> BrokerResult<()> {
-        let id = self.catalog.user(name).and_then(|record| Some(record.user()?.id));
-        let first = self.catalog.get(&RecordKey::new(Kind::FirstAdmin, ""));
+        let id = self.ctx.catalog.user(name).and_then(|record| Some(record.user()?.id));
+        let first = self.ctx.catalog.get(&RecordKey::new(Kind::FirstAdmin, ""));
         match (first.as_ref().map(|record| &record.value), id) {
             (Some(Value::FirstAdmin(first)), Some(id))
-                if *first != id && self.catalog.user_by_id(*first).is_some() =>
+                if *first != id && self.ctx.catalog.user_by_id(*first).is_some() =>
             {
                 self.demote_or_remove_user(&user_key(name), id, |latest, _| Ok(free_draft(latest)))
                     .await?;
@@ -78,14 +78,14 @@ impl Users {
             .map_err(|e| BrokerError::invalid("username", "name", e.to_string()))?;
 
         let marker_key = RecordKey::new(Kind::FirstAdmin, name.as_str());
-        if self.catalog.get(&marker_key).is_none() {
-            self.records.confirm(&marker_key).await?;
+        if self.ctx.catalog.get(&marker_key).is_none() {
+            self.ctx.records.confirm(&marker_key).await?;
         }
-        if self.catalog.get(&marker_key).is_some() {
+        if self.ctx.catalog.get(&marker_key).is_some() {
             return Ok(());
         }
 
-        if self.catalog.user(&name).is_none() {
+        if self.ctx.catalog.user(&name).is_none() {
             validate_new_user(name.as_str(), password)?;
             match self.create_user(&name, password, InitialRole::Admin, INTERNAL_ADDRESS).await {
                 // If another node created the user first, the user is promoted below.
@@ -96,7 +96,7 @@ impl Users {
 
         // Anyone could have registered this name, so require the configured password before
         // promoting the user.
-        let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
+        let record = self.ctx.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
         let user = record.user().ok_or(BrokerError::UserNotFound)?;
         if !user.admin {
             let verified = self.passwords.verify(password, Some(&user.password)).await;
@@ -109,12 +109,12 @@ impl Users {
         }
 
         let rule = |latest: Option<&Arc<Record>>| {
-            let generation = Generation::random(&*self.rng);
+            let generation = Generation::random(&*self.ctx.rng);
             let value = Value::FirstAdmin(user.id);
             let write = Step::Write(Draft { generation, state: RecordState::Live, value });
             Ok(latest.cloned().map_or(write, Step::Keep))
         };
-        self.records.update(&marker_key, rule).await.map(drop)
+        self.ctx.records.update(&marker_key, rule).await.map(drop)
     }
 
     /// Promotes the oldest trusted user if the cluster has no administrator and none is configured.
@@ -126,7 +126,7 @@ impl Users {
     /// therefore chooses only once it is up to date, and replaces an earlier choice only after it
     /// has seen no administrator for a grace period.
     pub(crate) async fn promote_first_admin(&self) -> BrokerResult<()> {
-        if !self.lacks_admin() || !self.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await {
+        if !self.lacks_admin() || !self.ctx.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await {
             self.track_missing_admin(false);
             return Ok(());
         }
@@ -144,11 +144,11 @@ impl Users {
             is_first_choice = latest.is_none();
             Ok(self.choose_first_admin(latest, candidate, is_overdue))
         };
-        let first = self.records.update(&RecordKey::new(Kind::FirstAdmin, ""), rule).await?;
+        let first = self.ctx.records.update(&RecordKey::new(Kind::FirstAdmin, ""), rule).await?;
 
         if (is_first_choice || is_overdue)
             && let Value::FirstAdmin(first) = first.value
-            && let Some((name, _)) = self.catalog.user_by_id(first)
+            && let Some((name, _)) = self.ctx.catalog.user_by_id(first)
             && self.promote_to_admin(&name).await?
         {
             audit_first_admin(name.as_str(), "first user of the cluster");
@@ -166,25 +166,26 @@ impl Users {
     ) -> Step {
         if let Some(latest) = latest
             && let Value::FirstAdmin(first) = &latest.value
-            && (!is_overdue || self.catalog.user_by_id(*first).is_some())
+            && (!is_overdue || self.ctx.catalog.user_by_id(*first).is_some())
         {
             return Step::Keep(Arc::clone(latest));
         }
 
-        let generation = latest.map_or_else(|| Generation::random(&*self.rng), |it| it.generation);
+        let generation =
+            latest.map_or_else(|| Generation::random(&*self.ctx.rng), |it| it.generation);
         let value = Value::FirstAdmin(candidate);
         Step::Write(Draft { generation, state: RecordState::Live, value })
     }
 
     /// Returns whether users exist, but the cluster still needs its first administrator.
     fn lacks_admin(&self) -> bool {
-        self.needs_first_admin() && self.catalog.count_users() > 0
+        self.needs_first_admin() && self.ctx.catalog.count_users() > 0
     }
 
     /// Records whether the cluster currently lacks an administrator, and returns how long it has
     /// lacked one, in ms.
     fn track_missing_admin(&self, lacks_admin: bool) -> u64 {
-        let now_ms = self.clock.boottime_ms();
+        let now_ms = self.ctx.clock.boottime_ms();
         let mut since = self.no_admin_since_ms.lock();
         *since = lacks_admin.then(|| since.unwrap_or(now_ms));
         since.map_or(0, |since| now_ms.saturating_sub(since))
@@ -193,7 +194,7 @@ impl Users {
     /// Returns the trusted user with the earliest registration time.
     fn oldest_trusted_user(&self) -> Option<UserId> {
         let accept_all = |_: &RecordKey, _: &Record| true;
-        let users = self.catalog.page(Kind::User, b"", None, usize::MAX, &accept_all);
+        let users = self.ctx.catalog.page(Kind::User, b"", None, usize::MAX, &accept_all);
         let trusted =
             users.iter().filter_map(|(_, record)| record.user()).filter(|it| it.is_trusted);
         trusted.min_by_key(|user| (user.created_ms, user.id)).map(|user| user.id)
@@ -210,13 +211,13 @@ impl Users {
             }
             Ok(Step::Write(user_draft(latest.generation, self.promoted(user))))
         };
-        self.records.update(&user_key(name), rule).await?;
+        self.ctx.records.update(&user_key(name), rule).await?;
         Ok(is_promoted)
     }
 
     /// Returns `user` as the first administrator.
     fn promoted(&self, user: &User) -> User {
-        let mut next = User { admin: true, updated_ms: self.clock.wall_ms(), ..user.clone() };
+        let mut next = User { admin: true, updated_ms: self.ctx.clock.wall_ms(), ..user.clone() };
 
         // The first administrator runs a restore, so lift the default quotas, which could block it.
         if next.quotas == self.settings.default_quotas {

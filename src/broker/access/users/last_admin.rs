@@ -17,7 +17,7 @@ pub(crate) fn is_enabled_admin(user: &User) -> bool {
 impl Users {
     /// Fails if `user` is the only enabled administrator known to this node.
     pub(crate) fn require_another_admin(&self, user: &User) -> BrokerResult<()> {
-        if is_enabled_admin(user) && self.catalog.count_admins() <= 1 {
+        if is_enabled_admin(user) && self.ctx.catalog.count_admins() <= 1 {
             return Err(BrokerError::LastAdmin);
         }
         Ok(())
@@ -43,15 +43,15 @@ impl Users {
         }
 
         let mut is_uncertain = false;
-        for name in self.catalog.admins() {
+        for name in self.ctx.catalog.admins() {
             let admin_key = user_key(&name);
-            if self.records.confirm(&admin_key).await.is_err() {
+            if self.ctx.records.confirm(&admin_key).await.is_err() {
                 // This record's acceptors are unreachable. Try the next administrator, whose
                 // acceptors may respond.
                 is_uncertain = true;
                 continue;
             }
-            let record = self.catalog.live(&admin_key);
+            let record = self.ctx.catalog.live(&admin_key);
             if record.is_some_and(|record| record.user().is_some_and(is_enabled_admin)) {
                 return Ok(());
             }
@@ -82,14 +82,14 @@ impl Users {
             Some(latest) => Ok(Step::Keep(Arc::clone(latest))),
             None => Err(BrokerError::UserNotFound),
         };
-        self.records.update(key, rule).await.map(drop)
+        self.ctx.records.update(key, rule).await.map(drop)
     }
 
     /// Drafts the version after `latest` that restores `before`. Revoked credentials stay revoked,
     /// and suspended work stays suspended.
     fn restored_draft(&self, latest: &Record, before: &User) -> Draft {
         let generation = match latest.state {
-            RecordState::Free => Generation::random(&*self.rng),
+            RecordState::Free => Generation::random(&*self.ctx.rng),
             _ => latest.generation,
         };
 
@@ -123,7 +123,7 @@ impl Users {
             before = Some(user.clone());
             Ok(Step::Write(next_draft))
         };
-        let updated = self.records.update(key, rule).await?;
+        let updated = self.ctx.records.update(key, rule).await?;
 
         let before = before.ok_or(BrokerError::Internal)?;
         self.ensure_admin_remains(key, &before, &updated).await?;

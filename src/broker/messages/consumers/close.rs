@@ -35,7 +35,7 @@ impl ConsumerState {
 
     /// Returns the settlement that gives up a message that was never delivered.
     fn withdrawal(&self, message: PrefetchedMessage) -> (Receipt, SettleAction) {
-        if message.is_renewed && self.consumers.stopping.is_cancelled() {
+        if message.is_renewed && self.consumers.ctx.stopping.is_cancelled() {
             // A renewed lease cannot be withdrawn, and a requeue would cost the message its turn,
             // so detach it.
             (message.receipt, SettleAction::Detach { duration_ms: 0 })
@@ -75,7 +75,7 @@ impl ConsumerState {
         let active: Vec<PushedLease> =
             unsettled.into_values().filter(|lease| lease.expires_at_ms > now_ms).collect();
         let release = |outcome| SettleAction::Release { outcome, delay_ms: None };
-        let is_stopping = self.consumers.stopping.is_cancelled();
+        let is_stopping = self.consumers.ctx.stopping.is_cancelled();
         let action = |lease: &PushedLease| match mode {
             CloseMode::Requeue => release(ReleaseOutcome::Requeue),
             _ if is_stopping => SettleAction::Detach { duration_ms: lease.lease_ms },
@@ -130,7 +130,7 @@ impl Consumers {
         for _ in 0..RELEASE_ATTEMPTS {
             // Permissions are not checked, so that leases are released even if the caller lost
             // access. If the stream was deleted, there is nothing to release.
-            let Some(record) = self.catalog.stream_record(generation) else { return };
+            let Some(record) = self.ctx.catalog.stream_record(generation) else { return };
             if record.state != RecordState::Live {
                 return;
             }

@@ -190,7 +190,7 @@ impl ConsumerState {
             return inactive;
         };
 
-        let start = self.consumers.rng.u64() as usize % receipts.len();
+        let start = self.consumers.ctx.rng.u64() as usize % receipts.len();
         receipts.rotate_left(start);
         for receipt in receipts {
             let lease = receipt.to_settle_item(SettleAction::Ack);

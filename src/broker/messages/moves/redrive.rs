@@ -98,7 +98,7 @@ impl Moves {
             only_dead_letters: true,
             after: None,
             limit: PAGE_SIZE,
-            bytes_max: self.memory.page_bytes_max(),
+            bytes_max: self.ctx.memory.page_bytes_max(),
         };
         let mut skips = Skips::default();
         while from.is_queue() {
@@ -108,7 +108,7 @@ impl Moves {
 
             page.items.retain(|snapshot| snapshot.content.dead_letter.is_some());
             let _memory = reserve_memory(
-                &self.memory,
+                &self.ctx.memory,
                 caller,
                 page.items.iter().map(|snapshot| &snapshot.content),
             )?;
@@ -284,7 +284,7 @@ impl Moves {
             }
         };
 
-        let record = self.catalog.stream_by_generation(origin.stream.generation);
+        let record = self.ctx.catalog.stream_by_generation(origin.stream.generation);
         let is_draining = record.is_some_and(|(_, record)| {
             record.queue().is_some_and(|queue| queue.deletion != DeletionState::NotRequested)
         });

@@ -34,7 +34,7 @@ impl Producer {
         key: Option<&str>,
     ) -> BrokerResult<Vec<PublishResult>> {
         let authorize = |_: &Record, value: &Topic| {
-            self.access.require(caller, topic, value, Permission::Publish)
+            self.ctx.access.require(caller, topic, value, Permission::Publish)
         };
         let (_, record) = self.lookup.find_object(caller, topic, authorize).await?;
         let value = record.topic().ok_or(BrokerError::TopicNotFound)?;

@@ -40,7 +40,7 @@ impl MessageStats {
             metrics::gauge!("tertulia_messages", "state" => status.as_str()).set(count as f64);
         }
         let due_ms = locally_dispatched().filter_map(|stats| stats.depth.oldest_due_ms).min();
-        let oldest = age_seconds(due_ms, self.clock.wall_ms());
+        let oldest = age_seconds(due_ms, self.ctx.clock.wall_ms());
         metrics::gauge!("tertulia_oldest_message_age_seconds").set(oldest as f64);
 
         let kept = self.cluster_stats.dispatched_kept();
@@ -56,7 +56,7 @@ impl MessageStats {
     /// Returns up to [`METRICS_QUEUES_MAX`] of the deepest queues and subscriptions that the caller
     /// can see. Also returns how many were omitted because of that limit.
     pub fn visible_depths(&self, caller: &Caller) -> (Vec<Depth>, usize) {
-        let has_permission = self.access.access_filter::<Queue>(caller);
+        let has_permission = self.ctx.access.access_filter::<Queue>(caller);
         let is_visible = |name: &str, record: &Record| match (&record.value, name.split_once('/')) {
             (Value::Queue(queue), _) => has_permission(name, queue),
             (Value::Subscription(_), Some((topic, _))) => {
@@ -78,7 +78,7 @@ impl MessageStats {
             name,
             messages: stats.depth.messages,
             bytes: stats.depth.bytes,
-            oldest_age_seconds: age_seconds(stats.depth.oldest_due_ms, self.clock.wall_ms()),
+            oldest_age_seconds: age_seconds(stats.depth.oldest_due_ms, self.ctx.clock.wall_ms()),
             failures: stats.failures,
             replicas_behind: stats.replicas_behind,
         }

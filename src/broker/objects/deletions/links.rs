@@ -20,7 +20,7 @@ impl Deletions {
         for key in self.live_links(queue) {
             // The link may have been deleted through another node, so confirm it first
             // [NotFoundRequiresQuorum].
-            self.records.confirm(&key).await?;
+            self.ctx.records.confirm(&key).await?;
             let links = self.live_links(queue);
             if links.contains(&key) {
                 return Err(BrokerError::InUse {
@@ -38,14 +38,14 @@ impl Deletions {
     /// nodes. Call this after the deletion has been written to its record.
     pub(super) async fn has_links_after_sync(&self, record: &Record) -> BrokerResult<bool> {
         let is_queue = matches!(record.value, Value::Queue(_));
-        if is_queue && !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
+        if is_queue && !self.ctx.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
         }
         Ok(!self.live_links(record).is_empty())
     }
 
     fn live_links(&self, queue: &Record) -> Vec<RecordKey> {
-        let links = self.catalog.links_into(queue.generation).into_iter();
+        let links = self.ctx.catalog.links_into(queue.generation).into_iter();
         links.filter(|(_, link)| link.state == RecordState::Live).map(|(key, _)| key).collect()
     }
 }

@@ -71,7 +71,7 @@ async fn deletion_succeeds_if_another_node_has_finished_it() {
     let Fixture { broker, .. } = Fixture::new().await;
     let deletions = &broker.deletions;
     let key = RecordKey::new(Kind::Queue, "jobs");
-    let record = deletions.catalog.live(&key).unwrap();
+    let record = deletions.ctx.catalog.live(&key).unwrap();
     let value = record.queue().unwrap().clone().with_deletion(DeletionState::Discard).into_value();
     let sealed = deletions.write_record(&key, &record, RecordState::Sealed, value).await.unwrap();
     assert_eq!(deletions.finish_deletions().await, None);

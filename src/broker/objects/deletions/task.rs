@@ -28,7 +28,7 @@ struct DeletionTask {
 impl Task for DeletionTask {
     async fn step(&mut self) -> Step {
         let deletions = &self.deletions;
-        if deletions.stopping.is_cancelled() {
+        if deletions.ctx.stopping.is_cancelled() {
             return Step::DONE;
         }
         if !std::mem::replace(&mut self.has_scanned, true) {
@@ -37,14 +37,14 @@ impl Task for DeletionTask {
 
         let error = deletions.finish_deletions().await;
         let backlog =
-            deletions.catalog.sealed_records().len() + deletions.pending_drops.lock().len();
+            deletions.ctx.catalog.sealed_records().len() + deletions.pending_drops.lock().len();
         Step::next(Wake::event_or(RUN_INTERVAL)).backlog(backlog).error(error)
     }
 
     async fn event(&mut self) {
         tokio::select! {
             () = self.deletions.deletion_signal.notified() => {}
-            () = self.deletions.catalog.wait_for_deleted_stream() => {}
+            () = self.deletions.ctx.catalog.wait_for_deleted_stream() => {}
         }
     }
 }
@@ -53,7 +53,7 @@ impl Deletions {
     /// Wakes the deletion task if a draining queue appears to be empty. Called after messages are
     /// settled.
     pub(crate) fn notify_if_drained(&self, stream: Generation) {
-        let Some(record) = self.catalog.stream_record(stream) else { return };
+        let Some(record) = self.ctx.catalog.stream_record(stream) else { return };
         let is_draining =
             record.queue().is_some_and(|queue| queue.deletion == DeletionState::Drain);
         if is_draining && self.coordinator.replica().loaded_message_count(stream) == Some(0) {
@@ -98,7 +98,7 @@ impl Deletions {
     /// Completes the deletion of every sealed record. Returns the last error, if any.
     async fn finish_sealed_records(&self) -> Option<String> {
         let mut last_error = None;
-        for (key, record) in self.catalog.sealed_records() {
+        for (key, record) in self.ctx.catalog.sealed_records() {
             let work = Box::pin(self.finish_deletion(&key));
             if let Err(error) = self.isolated(record.generation, work).await {
                 tracing::warn!(kind = ?key.kind, name = record_name(&key), ?error, "failed to complete deletion; will retry");
@@ -128,7 +128,7 @@ impl Deletions {
     /// Removes the rows of deleted streams from this node's disk. Returns the last error, if any.
     async fn drop_deleted_streams(&self) -> Option<String> {
         // Other nodes may have freed names whose data is still stored on this node, so add those.
-        let deleted_streams = self.catalog.take_deleted_streams();
+        let deleted_streams = self.ctx.catalog.take_deleted_streams();
         self.pending_drops.lock().extend(deleted_streams);
 
         // Work on a copy, so that a panic loses no entry.
@@ -137,7 +137,7 @@ impl Deletions {
 
         let mut last_error = None;
         for generation in to_drop {
-            match self.catalog.stream_by_generation(generation) {
+            match self.ctx.catalog.stream_by_generation(generation) {
                 // The name is not free yet, and data may be dropped only once it is. Try again in a
                 // later run.
                 Some((_, record)) if record.state == RecordState::Sealed => continue,
@@ -166,26 +166,26 @@ impl Deletions {
     /// [UnknownIsNotDeleted].
     async fn is_deletion_confirmed(&self, key: &RecordKey, stream: Generation) -> bool {
         let is_gone = || {
-            let latest = self.catalog.get(key);
+            let latest = self.ctx.catalog.get(key);
             latest.is_some_and(|record| {
                 record.state == RecordState::Free || record.generation != stream
             })
         };
-        is_gone() && self.registers.confirm(key).await.is_ok() && is_gone()
+        is_gone() && self.ctx.registers.confirm(key).await.is_ok() && is_gone()
     }
 
     pub(super) async fn delete_schedules(&self, stream: Generation) -> BrokerResult<()> {
-        let keys = self.catalog.schedules_of(stream).into_iter().map(|(key, _)| key);
-        self.records.free_all(keys.collect()).await.map(drop)
+        let keys = self.ctx.catalog.schedules_of(stream).into_iter().map(|(key, _)| key);
+        self.ctx.records.free_all(keys.collect()).await.map(drop)
     }
 
     /// Deletes the schedules that the deletion of their queue or topic missed.
     async fn delete_orphaned_schedules(&self) -> BrokerResult<()> {
-        let mut streams = self.catalog.scheduled_streams();
-        streams.retain(|stream| self.catalog.stream_record(*stream).is_none());
+        let mut streams = self.ctx.catalog.scheduled_streams();
+        streams.retain(|stream| self.ctx.catalog.stream_record(*stream).is_none());
 
         for stream in streams {
-            let schedules = self.catalog.schedules_of(stream);
+            let schedules = self.ctx.catalog.schedules_of(stream);
             let deletion = async {
                 if let Some(schedule) = schedules.first().and_then(|(_, record)| record.schedule())
                     && self.is_deletion_confirmed(&schedule.parent, stream).await
@@ -204,7 +204,7 @@ impl Deletions {
             let Value::Queue(queue) = &record.value else { return false };
             queue.deletion == DeletionState::Drain
         };
-        self.catalog.page(Kind::Queue, b"", None, usize::MAX, &is_draining)
+        self.ctx.catalog.page(Kind::Queue, b"", None, usize::MAX, &is_draining)
     }
 
     async fn delete_if_drained(&self, key: &RecordKey, record: &Arc<Record>) -> BrokerResult<()> {
@@ -229,7 +229,7 @@ impl Deletions {
     async fn cancel_linked_drain(&self, key: &RecordKey, record: &Record) -> BrokerResult<()> {
         // A link that is still starting normally notices the drain and removes itself, so only
         // active links count.
-        let links = self.catalog.links_into(record.generation);
+        let links = self.ctx.catalog.links_into(record.generation);
         let is_active = |link: &Record| link.state == RecordState::Live && !link.is_starting();
         let has_active_link = links.iter().any(|(_, link)| is_active(link));
         let Some(queue) = record.queue().filter(|_| has_active_link) else { return Ok(()) };
@@ -277,7 +277,7 @@ impl Deletions {
         if seal.scope != SealScope::All {
             return false;
         }
-        self.catalog.get(&key_from_seal_name(&seal.name)).is_some_and(|record| {
+        self.ctx.catalog.get(&key_from_seal_name(&seal.name)).is_some_and(|record| {
             let is_gone = record.state == RecordState::Free || record.generation != generation;
             is_gone && record.version > seal.record_version
         })
@@ -294,10 +294,11 @@ impl Deletions {
     /// Activates the subscriptions that are still `Starting`. Returns the last error, if any.
     async fn activate_starting_subscriptions(&self) -> Option<String> {
         let mut last_error = None;
-        for (key, record) in self.catalog.starting_subscriptions() {
+        for (key, record) in self.ctx.catalog.starting_subscriptions() {
             // If the topic is being deleted, the subscription is deleted with it, so skip it.
-            let topic =
-                record.subscription().and_then(|it| self.catalog.stream_by_generation(it.topic));
+            let topic = record
+                .subscription()
+                .and_then(|it| self.ctx.catalog.stream_by_generation(it.topic));
             if topic.is_none_or(|(_, it)| it.state != RecordState::Live) {
                 continue;
             }
@@ -318,7 +319,7 @@ impl Deletions {
     /// Deletes the subscriptions whose topic or target queue was deleted. Stops after a batch with
     /// an error, and returns that error.
     async fn remove_orphaned_subscriptions(&self) -> Option<String> {
-        for batch in self.catalog.orphaned_subscriptions().chunks(DELETE_BATCH_SIZE) {
+        for batch in self.ctx.catalog.orphaned_subscriptions().chunks(DELETE_BATCH_SIZE) {
             let removals = batch.iter().map(|(key, record)| {
                 self.isolated(record.generation, Box::pin(self.remove_if_orphaned(key, record)))
             });
@@ -357,7 +358,7 @@ impl Deletions {
         let mut last_error = None;
         let epoch = |record: &Record| record.topic().map_or(0, |topic| topic.keep_epoch);
         let has_kept = |_: &RecordKey, record: &Record| epoch(record) > 0;
-        for (key, record) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &has_kept) {
+        for (key, record) in self.ctx.catalog.page(Kind::Topic, b"", None, usize::MAX, &has_kept) {
             if self.active_keep_epoch(record.generation) >= epoch(&record) {
                 continue;
             }
@@ -374,7 +375,7 @@ impl Deletions {
 
     /// Returns the keep epoch of a topic's active subscription set, as far as this node knows.
     fn active_keep_epoch(&self, topic: Generation) -> u64 {
-        let set = self.catalog.get(&subscription_set_key(topic));
+        let set = self.ctx.catalog.get(&subscription_set_key(topic));
         let decided = match set.as_ref().map(|it| &it.value) {
             Some(Value::SubscriptionSet(set)) => set.keep_epoch,
             _ => 0,

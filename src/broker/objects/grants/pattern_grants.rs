@@ -61,7 +61,7 @@ impl Grants {
         let mut grant = Grant {
             permissions: validate_permissions(permissions, &Permission::ALL, "pattern")?,
             granted_by: caller.name.to_string(),
-            granted_ms: self.clock.wall_ms(),
+            granted_ms: self.ctx.clock.wall_ms(),
             grantee_name: parse_grantee_name(caller, grantee)?,
         };
         let name = grant.grantee_name.clone();
@@ -130,7 +130,7 @@ impl Grants {
         if caller.scopes().is_some() {
             return Err(BrokerError::OutOfScope { required: "pattern grants" });
         }
-        self.access.resolve_user(caller, owner, None).await
+        self.ctx.access.resolve_user(caller, owner, None).await
     }
 
     /// Atomically replaces a pattern grant with the result of `change`, or deletes it if that is
@@ -154,12 +154,12 @@ impl Grants {
         };
         let key = user_key(&owner);
         let related = grantee_key(grantee_name);
-        self.records.update_with_related(&key, related.as_slice(), rule).await?;
+        self.ctx.records.update_with_related(&key, related.as_slice(), rule).await?;
 
         if !is_changed {
             // Another request may have just made the same change. Wait until no node still honors
             // the previous grant [CachedRecordsExpire].
-            self.records.wait_until_propagated(&key).await?;
+            self.ctx.records.wait_until_propagated(&key).await?;
         }
         Ok(owner)
     }
@@ -176,7 +176,7 @@ impl Grants {
         // The name may belong to another user by now, so authorize the caller again.
         let (latest, user) = live_user(latest)?;
         if user.id != caller.user {
-            self.access.require_admin(caller)?;
+            self.ctx.access.require_admin(caller)?;
         }
 
         let grantee = self.resolve_grantee(grantee_name)?;
@@ -196,7 +196,7 @@ impl Grants {
             return Err(BrokerError::QuotaExceeded { resource, limit });
         }
 
-        let next = User { pattern_grants, updated_ms: self.clock.wall_ms(), ..user.clone() };
+        let next = User { pattern_grants, updated_ms: self.ctx.clock.wall_ms(), ..user.clone() };
         Ok(Step::Write(user_draft(latest.generation, next)))
     }
 }

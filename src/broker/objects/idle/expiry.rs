@@ -65,7 +65,7 @@ struct ExpiryTask {
 impl Task for ExpiryTask {
     async fn step(&mut self) -> Step {
         // The consumers of a stopping node cannot use their queues, so it stops expiring them.
-        if self.idle.stopping.is_cancelled() {
+        if self.idle.ctx.stopping.is_cancelled() {
             return Step::DONE;
         }
 
@@ -88,19 +88,19 @@ impl IdleExpiry {
         tasks.start(TASK, move || ExpiryTask {
             idle: self.clone(),
             timers: Timers::default(),
-            changes: self.catalog.watch_changes(),
+            changes: self.ctx.catalog.watch_changes(),
         });
     }
 
     /// Counts the time since the last scan. Returns the records that this node should now delete.
     pub(super) fn advance_timers(&self, timers: &mut Timers) -> Vec<(RecordKey, Arc<Record>)> {
-        let mut sources = self.catalog.temporary_sources();
+        let mut sources = self.ctx.catalog.temporary_sources();
         // Read after the records, so that a timer does not start before its version was decided.
-        let now_ms = self.clock.boottime_ms();
+        let now_ms = self.ctx.clock.boottime_ms();
         let elapsed_ms = now_ms.saturating_sub(std::mem::replace(&mut timers.scanned_ms, now_ms));
         // Without a majority, consumers cannot renew a record, so that time does not count
         // [IdleTimeRequiresMajority].
-        let counts = self.registers.is_fresh() || !rule_on(Rule::IdleTimeRequiresMajority);
+        let counts = self.ctx.registers.is_fresh() || !rule_on(Rule::IdleTimeRequiresMajority);
         let step_ms = if counts { elapsed_ms.min(SCAN_STEP_MS_MAX) } else { 0 };
 
         let mut previous = std::mem::take(&mut timers.by_generation);
@@ -111,7 +111,7 @@ impl IdleExpiry {
                 }
                 _ => Timer::start(record),
             };
-            let is_due = timer.remaining_ms == 0 && self.registers.is_cleanup_owner(key);
+            let is_due = timer.remaining_ms == 0 && self.ctx.registers.is_cleanup_owner(key);
             timers.by_generation.insert(record.generation, timer);
             is_due
         });
@@ -130,7 +130,7 @@ impl IdleExpiry {
         if due.is_empty() {
             return None;
         }
-        if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
+        if !self.ctx.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Some(NO_MAJORITY);
         }
 
@@ -148,7 +148,7 @@ impl IdleExpiry {
         for ((key, record), result) in due.iter().zip(results) {
             let mut timer = Timer::start(record);
             if result != Ok(Ok(())) {
-                timer.remaining_ms = RETRY_DELAY_MS + self.rng.below(RETRY_DELAY_MS);
+                timer.remaining_ms = RETRY_DELAY_MS + self.ctx.rng.below(RETRY_DELAY_MS);
             }
             if let Ok(Err(error)) = result {
                 tracing::warn!(kind = ?key.kind, name = key_name(key), ?error, "failed to delete an idle queue or subscription; will retry");
@@ -163,7 +163,7 @@ impl IdleExpiry {
     /// the users who own a queue in `due`.
     fn needed_queues(&self, due: &[(RecordKey, Arc<Record>)]) -> BTreeSet<Generation> {
         let mut needed = BTreeSet::new();
-        for (_, record) in self.catalog.moving_queues() {
+        for (_, record) in self.ctx.catalog.moving_queues() {
             let target = record.queue().and_then(|it| it.move_tasks.running()?.to.as_ref());
             needed.insert(record.generation);
             needed.extend(target.map(|it| it.generation));
@@ -171,11 +171,11 @@ impl IdleExpiry {
 
         let owners = due.iter().filter_map(|(_, record)| Some(record.queue()?.owner));
         for owner in owners.collect::<BTreeSet<_>>() {
-            let queues = self.catalog.queues_of(owner).into_iter().map(|(_, record)| record);
-            let subscriptions = self.catalog.subscriptions_owned_by(owner).into_iter();
+            let queues = self.ctx.catalog.queues_of(owner).into_iter().map(|(_, record)| record);
+            let subscriptions = self.ctx.catalog.subscriptions_owned_by(owner).into_iter();
             let sources = queues.chain(subscriptions.map(|(_, record)| record));
-            let targets =
-                sources.filter_map(|source| self.catalog.live(&dead_letter_queue_key(&source)?));
+            let targets = sources
+                .filter_map(|source| self.ctx.catalog.live(&dead_letter_queue_key(&source)?));
             let is_own =
                 |target: &Arc<Record>| target.queue().is_some_and(|queue| queue.owner == owner);
             needed.extend(targets.filter(is_own).map(|it| it.generation));
@@ -201,9 +201,10 @@ impl IdleExpiry {
         }
 
         let draft = Draft { generation: record.generation, state: RecordState::Sealed, value };
-        let is_live =
-            || self.catalog.live(key).is_some_and(|latest| latest.generation == record.generation);
-        match self.registers.change(key.clone(), record.version, draft).await {
+        let is_live = || {
+            self.ctx.catalog.live(key).is_some_and(|latest| latest.generation == record.generation)
+        };
+        match self.ctx.registers.change(key.clone(), record.version, draft).await {
             Ok(_) => report(key, record, AuditOutcome::Ok),
             Err(ChangeError::Conflict(_)) => return Ok(()),
             Err(ChangeError::Superseded) if is_live() => return Ok(()),

@@ -83,21 +83,21 @@ impl SubscriptionLifecycle {
         let Value::Subscription(value) = &sealed.value else { return Ok(()) };
         let name = record_name(key);
         let topic_key = RecordKey::new(Kind::Topic, name.split_once('/').map_or("", |it| it.0));
-        if self.catalog.stream_record(value.topic).is_none() {
-            self.records.confirm(&topic_key).await?;
+        if self.ctx.catalog.stream_record(value.topic).is_none() {
+            self.ctx.records.confirm(&topic_key).await?;
         }
 
         if let Some((_, stream)) = self.lookup.topic_stream(sealed) {
             let id = SubscriptionId::from_generation(sealed.generation);
             match self.remove_from_subscription_set(value.topic, &stream, id).await {
-                Err(BrokerError::TopicNotFound) => self.records.confirm(&topic_key).await?,
+                Err(BrokerError::TopicNotFound) => self.ctx.records.confirm(&topic_key).await?,
                 result => return result,
             }
         }
 
         // An `IfEmpty` deletion of the topic may still be canceled. Until that is decided, the
         // subscription stays sealed and the deletion task retries.
-        let record = self.catalog.stream_by_generation(value.topic);
+        let record = self.ctx.catalog.stream_by_generation(value.topic);
         match record.as_ref().and_then(|(_, record)| Topic::from_value(&record.value)) {
             Some(topic) if topic.deletion != DeletionState::Discard => {
                 Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })
@@ -183,7 +183,7 @@ impl SubscriptionLifecycle {
     ) -> BrokerResult<SubscriptionSet> {
         let rule =
             |latest: Option<&Arc<Record>>| self.subscription_set_step(topic, &change, latest);
-        let record = self.records.update(&subscription_set_key(topic), rule).await?;
+        let record = self.ctx.records.update(&subscription_set_key(topic), rule).await?;
         let Value::SubscriptionSet(set) = &record.value else { return Err(BrokerError::Internal) };
         Ok(set.clone())
     }
@@ -201,7 +201,7 @@ impl SubscriptionLifecycle {
             Some(_) => return Err(BrokerError::TopicNotFound),
             // The register was freed with its topic, and its tombstone was garbage-collected
             // [RecordTombstonesAreCollected].
-            None if self.catalog.stream_record(topic).is_none() => {
+            None if self.ctx.catalog.stream_record(topic).is_none() => {
                 return Err(BrokerError::TopicNotFound);
             }
             None => SubscriptionSet::default(),
@@ -226,7 +226,7 @@ impl SubscriptionLifecycle {
 
     /// Frees the register that holds a deleted topic's subscription set.
     pub(crate) async fn free_subscription_set(&self, topic: Generation) -> BrokerResult<()> {
-        self.records.free(&subscription_set_key(topic)).await.map(|_| ())
+        self.ctx.records.free(&subscription_set_key(topic)).await.map(|_| ())
     }
 }
 

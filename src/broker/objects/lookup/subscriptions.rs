@@ -27,8 +27,8 @@ impl Lookup {
     ) -> BrokerResult<()> {
         let topic = resolved.topic.topic().ok_or(BrokerError::TopicNotFound)?;
         let topic_name = key_name(&resolved.key).split('/').next().unwrap_or_default();
-        self.access.require_covered_owner(caller, topic_name, topic)?;
-        if self.access.may_act_for(caller, Kind::Topic, topic_name, topic.owner)
+        self.ctx.access.require_covered_owner(caller, topic_name, topic)?;
+        if self.ctx.access.may_act_for(caller, Kind::Topic, topic_name, topic.owner)
             && require_scope(caller, Permission::Manage).is_ok()
         {
             return Ok(());
@@ -45,7 +45,7 @@ impl Lookup {
     ) -> BrokerResult<()> {
         let subscription = record.subscription().ok_or(BrokerError::SubscriptionNotFound)?;
         require_scope(caller, Permission::Subscribe)?;
-        if self.access.may_act_for(caller, Kind::Topic, topic, subscription.owner) {
+        if self.ctx.access.may_act_for(caller, Kind::Topic, topic, subscription.owner) {
             return Ok(());
         }
         Err(BrokerError::NotOwner { kind: "subscription" })
@@ -66,7 +66,7 @@ impl Lookup {
             self.local_subscription(caller, &keys)
                 .and_then(|resolved| authorize(&resolved).map(|()| resolved))
         };
-        self.records.look_up(&keys, check).await
+        self.ctx.records.look_up(&keys, check).await
     }
 
     /// Looks up a live subscription and its topic in this node's catalog only. A caller without any
@@ -77,14 +77,14 @@ impl Lookup {
         [topic, key]: &[RecordKey; 2],
     ) -> BrokerResult<ResolvedSubscription> {
         let name = key_name(topic);
-        let topic = self.catalog.live(topic).ok_or(BrokerError::TopicNotFound)?;
+        let topic = self.ctx.catalog.live(topic).ok_or(BrokerError::TopicNotFound)?;
         let value = topic.topic().ok_or(BrokerError::TopicNotFound)?;
-        self.access.require_covered_owner(caller, name, value)?;
+        self.ctx.access.require_covered_owner(caller, name, value)?;
 
-        let record = self.catalog.live(key).filter(|it| belongs_to_topic(it, &topic));
+        let record = self.ctx.catalog.live(key).filter(|it| belongs_to_topic(it, &topic));
         let owner = record.as_ref().and_then(|it| Some(it.subscription()?.owner));
         let has_access =
-            |topic: &Topic| self.access.require_any_permission(caller, name, topic).is_ok();
+            |topic: &Topic| self.ctx.access.require_any_permission(caller, name, topic).is_ok();
         if owner != Some(caller.user) && !topic.topic().is_some_and(has_access) {
             require_scope(caller, Permission::Subscribe)?;
             return Err(BrokerError::NotOwner { kind: "subscription" });
@@ -100,7 +100,7 @@ impl Lookup {
         caller: &Caller,
         topic: &Arc<Record>,
     ) -> Vec<(RecordKey, Arc<Record>)> {
-        let subscriptions = self.catalog.subscriptions_of(topic.generation).into_iter();
+        let subscriptions = self.ctx.catalog.subscriptions_of(topic.generation).into_iter();
         subscriptions
             .map(|(key, record)| ResolvedSubscription { topic: topic.clone(), key, record })
             .filter(|resolved| {

@@ -19,18 +19,18 @@ impl Lookup {
         topic: &Topic,
         subscription: &Subscription,
     ) -> Option<&'static str> {
-        if subscription.link_work().is_some_and(|work| self.access.is_suspended(work)) {
+        if subscription.link_work().is_some_and(|work| self.ctx.access.is_suspended(work)) {
             return Some(AWAITS_REVIEW);
         }
 
         let moves_messages =
             subscription.deliver_to.is_some() || subscription.config.dead_letter_queue.is_some();
-        if !moves_messages && self.access.is_oidc_user(subscription.owner) {
+        if !moves_messages && self.ctx.access.is_oidc_user(subscription.owner) {
             // The creator's permissions depend on the token, so each request checks them instead.
             return None;
         }
 
-        if !self.access.user_has(subscription.owner, topic_name, topic, Permission::Subscribe) {
+        if !self.ctx.access.user_has(subscription.owner, topic_name, topic, Permission::Subscribe) {
             return Some(
                 "the subscription's creator lacks the `subscribe` permission on the topic; \
                  grant it, or re-enable the user if they are disabled",
@@ -38,7 +38,7 @@ impl Lookup {
         }
 
         let target = subscription.deliver_to.as_ref()?;
-        let Some(record) = self.catalog.stream_record(target.generation) else {
+        let Some(record) = self.ctx.catalog.stream_record(target.generation) else {
             return Some(
                 "the subscription's target queue was deleted; \
                  recreate the subscription with an existing queue",
@@ -51,7 +51,7 @@ impl Lookup {
             );
         };
 
-        if !self.access.user_has(subscription.owner, &target.name, queue, Permission::Send) {
+        if !self.ctx.access.user_has(subscription.owner, &target.name, queue, Permission::Send) {
             return Some(
                 "the subscription's creator lacks the `send` permission on the target queue; \
                  grant it to resume delivery",
@@ -67,7 +67,7 @@ impl Lookup {
         topic: &str,
         subscription: &Subscription,
     ) -> BrokerResult<()> {
-        if self.access.is_oidc_user(subscription.owner)
+        if self.ctx.access.is_oidc_user(subscription.owner)
             && self
                 .suspension_reason_by_name(topic, subscription)
                 .is_some_and(|it| it != NOT_IN_POLICY)
@@ -85,7 +85,7 @@ impl Lookup {
         topic: &str,
         subscription: &Subscription,
     ) -> Option<&'static str> {
-        let record = Topic::key(topic).ok().and_then(|key| self.catalog.live(&key))?;
+        let record = Topic::key(topic).ok().and_then(|key| self.ctx.catalog.live(&key))?;
         self.suspension_reason(topic, record.topic()?, subscription)
     }
 }

@@ -30,7 +30,7 @@ impl Ownership {
         to: &UserName,
     ) -> BrokerResult<UserId> {
         let not_found = || BrokerError::NewOwnerNotFound { name: to.to_string() };
-        let record = self.records.find(&user_key(to), not_found()).await?;
+        let record = self.ctx.records.find(&user_key(to), not_found()).await?;
         let new_owner = record.user().ok_or_else(not_found)?.id;
         if new_owner == from {
             let message = "the new owner is the user being deleted; choose a different user";
@@ -47,21 +47,21 @@ impl Ownership {
             if total > limit { Err(BrokerError::QuotaExceeded { resource, limit }) } else { Ok(()) }
         };
 
-        let queues = self.catalog.count_queues_of(new_owner);
+        let queues = self.ctx.catalog.count_queues_of(new_owner);
         check(Kind::Queue, queues, "queues", limits::QUEUES_PER_USER_MAX)?;
-        let topics = self.catalog.count_topics_of(new_owner);
+        let topics = self.ctx.catalog.count_topics_of(new_owner);
         check(Kind::Topic, topics, "topics", limits::TOPICS_PER_USER_MAX)?;
-        let subscriptions = self.catalog.count_subscriptions_owned_by(new_owner);
+        let subscriptions = self.ctx.catalog.count_subscriptions_owned_by(new_owner);
         check(
             Kind::Subscription,
             subscriptions,
             "subscriptions per user",
             limits::SUBSCRIPTIONS_PER_USER_MAX,
         )?;
-        let schedules = self.catalog.count_schedules_sent_by(new_owner);
+        let schedules = self.ctx.catalog.count_schedules_sent_by(new_owner);
         check(Kind::Schedule, schedules, "schedules per user", limits::SCHEDULES_PER_USER_MAX)?;
 
-        self.access.check_queue_quota(new_owner, keys.len())
+        self.ctx.access.check_queue_quota(new_owner, keys.len())
     }
 
     /// Fails if the transfer would suspend a subscription, end a move task, or give the new owner a
@@ -86,7 +86,7 @@ impl Ownership {
 
         // A task is tied to the credential that started it, and needs both of its queues to have
         // the same owner throughout, so a running one prevents the transfer.
-        let mut moving = self.catalog.moving_queues();
+        let mut moving = self.ctx.catalog.moving_queues();
         moving.retain(|(_, record)| record.queue().is_some_and(|queue| queue.owner == from));
         let moving: Vec<RecordKey> = moving.into_iter().map(|(key, _)| key).collect();
         if moving.is_empty() {
@@ -107,7 +107,7 @@ impl Ownership {
     ) -> BrokerResult<()> {
         let mut keys = self.owned_keys(from);
         keys.retain(|key| key.kind != Kind::Subscription);
-        if !keys.is_empty() && !self.access.can_create(to) {
+        if !keys.is_empty() && !self.ctx.access.can_create(to) {
             return Err(BrokerError::InUse {
                 cause: "the new owner may not create queues or topics, so it cannot take over",
                 resources: ResourceNames::new(caller, &keys),
@@ -116,7 +116,8 @@ impl Ownership {
         }
 
         keys.retain(|key| {
-            self.access
+            self.ctx
+                .access
                 .reserved_for(key.kind, key_name(key))
                 .is_some_and(|holder| holder != from && holder != to)
         });
@@ -133,7 +134,7 @@ impl Ownership {
     async fn transfer_reservations(&self, from: UserId, to: UserRef) -> BrokerResult<()> {
         let has_none =
             |policy: &NamePolicy| policy.reservations.values().all(|owner| owner.id != from);
-        if self.access.with_name_policy(has_none) {
+        if self.ctx.access.with_name_policy(has_none) {
             return Ok(());
         }
 
@@ -143,16 +144,16 @@ impl Ownership {
             }
             Ok(())
         };
-        self.access.change_name_policy(change).await
+        self.ctx.access.change_name_policy(change).await
     }
 
     /// Returns the subscriptions of `from` for which `to` lacks a permission, and those of other
     /// users that rely on a pattern grant of `from`.
     fn suspended_by_transfer(&self, from: UserId, to: UserId) -> Vec<RecordKey> {
-        let mut affected = BTreeMap::from_iter(self.catalog.subscriptions_owned_by(from));
+        let mut affected = BTreeMap::from_iter(self.ctx.catalog.subscriptions_owned_by(from));
         for stream in self.owned_streams(from) {
-            affected.extend(self.catalog.subscriptions_of(stream));
-            affected.extend(self.catalog.links_into(stream));
+            affected.extend(self.ctx.catalog.subscriptions_of(stream));
+            affected.extend(self.ctx.catalog.links_into(stream));
         }
 
         affected.retain(|_, record| {
@@ -184,17 +185,20 @@ impl Ownership {
         from: UserId,
         to: UserId,
     ) -> bool {
-        let Some((key, record)) = self.catalog.stream_by_generation(stream) else { return false };
+        let Some((key, record)) = self.ctx.catalog.stream_by_generation(stream) else {
+            return false;
+        };
         let Some(object) = T::from_value(&record.value) else { return false };
         let successor = |user| if user == from { to } else { user };
-        let has = |user, object: &T| self.access.user_has(user, key_name(&key), object, permission);
+        let has =
+            |user, object: &T| self.ctx.access.user_has(user, key_name(&key), object, permission);
         let transferred = object.clone().with_owner(successor(object.owner()));
         (user == from || has(user, object)) && !has(successor(user), &transferred)
     }
 
     fn owned_streams(&self, user: UserId) -> Vec<Generation> {
-        let mut owned = Queue::owned_by(&self.catalog, user);
-        owned.extend(Topic::owned_by(&self.catalog, user));
+        let mut owned = Queue::owned_by(&self.ctx.catalog, user);
+        owned.extend(Topic::owned_by(&self.ctx.catalog, user));
         owned.iter().map(|(_, record)| record.generation).collect()
     }
 
@@ -202,7 +206,7 @@ impl Ownership {
     /// interrupted transfer finds them through the queues and topics that the user still owns.
     fn keys_to_transfer(&self, user: UserId) -> Vec<RecordKey> {
         let streams = self.owned_streams(user).into_iter();
-        let schedules = streams.flat_map(|stream| self.catalog.schedules_of(stream));
+        let schedules = streams.flat_map(|stream| self.ctx.catalog.schedules_of(stream));
         let own = schedules.filter(|(_, record)| {
             record.schedule().is_some_and(|schedule| schedule.sender == user)
         });
@@ -223,8 +227,8 @@ impl Ownership {
 
             // The new owner may have been deleted concurrently by a request that missed this
             // object. In that case, give the object back.
-            self.records.confirm(&user_key(new_owner_name)).await?;
-            if self.catalog.user_by_id(new_owner).is_none() {
+            self.ctx.records.confirm(&user_key(new_owner_name)).await?;
+            if self.ctx.catalog.user_by_id(new_owner).is_none() {
                 self.transfer(&key, new_owner, from).await?;
                 return Err(BrokerError::NewOwnerNotFound { name: new_owner_name.to_string() });
             }
@@ -240,7 +244,7 @@ impl Ownership {
         to: UserId,
     ) -> BrokerResult<()> {
         let rule = |latest: Option<&Arc<Record>>| self.transfer_step(from, to, latest);
-        self.records.update(key, rule).await.map(drop)
+        self.ctx.records.update(key, rule).await.map(drop)
     }
 
     /// Returns the step that gives the latest version of a record its new owner or sender.
@@ -259,7 +263,7 @@ impl Ownership {
             Value::Topic(it) => (&mut it.owner, &mut it.updated_ms),
             Value::Subscription(it) => (&mut it.owner, &mut it.updated_ms),
             Value::Schedule(schedule) => {
-                schedule.sender_name = self.access.user_name(to).unwrap_or_default();
+                schedule.sender_name = self.ctx.access.user_name(to).unwrap_or_default();
                 (&mut schedule.sender, &mut schedule.updated_ms)
             }
             _ => return keep(),
@@ -269,8 +273,8 @@ impl Ownership {
         }
 
         *owner = to;
-        *updated_ms = self.clock.wall_ms();
-        self.access.carry_over_approvals(Some(&latest.value), &mut value);
+        *updated_ms = self.ctx.clock.wall_ms();
+        self.ctx.access.carry_over_approvals(Some(&latest.value), &mut value);
         Ok(Step::Write(Draft { generation: latest.generation, state: RecordState::Live, value }))
     }
 }

@@ -48,10 +48,10 @@ impl Subscriptions {
         queue_key: &RecordKey,
     ) -> BrokerResult<()> {
         // Read the link first, so that its target cannot be newer than the queue's record.
-        self.records.confirm(key).await?;
-        let record = self.catalog.get(key).filter(|it| it.state != RecordState::Free);
-        self.records.confirm(queue_key).await?;
-        let queue = self.catalog.live(queue_key).ok_or(BrokerError::QueueNotFound)?;
+        self.ctx.records.confirm(key).await?;
+        let record = self.ctx.catalog.get(key).filter(|it| it.state != RecordState::Free);
+        self.ctx.records.confirm(queue_key).await?;
+        let queue = self.ctx.catalog.live(queue_key).ok_or(BrokerError::QueueNotFound)?;
         let Some(record) = record else { return Ok(()) };
 
         let target = record.subscription().and_then(|it| it.deliver_to.as_ref());
@@ -84,32 +84,42 @@ impl Subscriptions {
         let prefix = topic.map(|topic| format!("{topic}/")).unwrap_or_default().into_bytes();
         let parts: [&[u8]; 2] = [b"links", &prefix];
         let paginator = Paginator::new(&parts);
-        let after = paginator.decode_cursor(&self.keys, cursor)?;
+        let after = paginator.decode_cursor(&self.ctx.keys, cursor)?;
 
         let is_listed = |key: &RecordKey, record: &Record| {
             let resolved = is_link(record).then(|| self.resolve_locally(key)).flatten();
             resolved.is_some_and(|resolved| self.lookup.require_visible(caller, &resolved).is_ok())
         };
-        let records =
-            self.catalog.page(Kind::Subscription, &prefix, after.as_deref(), limit + 1, &is_listed);
+        let records = self.ctx.catalog.page(
+            Kind::Subscription,
+            &prefix,
+            after.as_deref(),
+            limit + 1,
+            &is_listed,
+        );
 
         let entries = records
             .into_iter()
             .map(|(key, record)| subscription_entry(key_name(&key), record))
             .collect::<BrokerResult<Vec<_>>>()?;
         let sort_key = |entry: &Entry<Subscription>| entry.name.clone().into_bytes();
-        Ok(paginator.page(&self.keys, entries, limit, sort_key))
+        Ok(paginator.page(&self.ctx.keys, entries, limit, sort_key))
     }
 
     fn resolve_locally(&self, key: &RecordKey) -> Option<ResolvedSubscription> {
-        let record = self.catalog.live(key)?;
-        let topic = self.catalog.stream_record(record.subscription()?.topic)?;
+        let record = self.ctx.catalog.live(key)?;
+        let topic = self.ctx.catalog.stream_record(record.subscription()?.topic)?;
         Some(ResolvedSubscription { topic, key: key.clone(), record })
     }
 
     /// Returns the number of live links of a topic.
     pub fn count_links(&self, topic: &Record) -> usize {
-        self.catalog.subscriptions_of(topic.generation).iter().filter(|(_, it)| is_link(it)).count()
+        self.ctx
+            .catalog
+            .subscriptions_of(topic.generation)
+            .iter()
+            .filter(|(_, it)| is_link(it))
+            .count()
     }
 }
 

@@ -23,7 +23,7 @@ impl Objects {
     ) -> BrokerResult<()> {
         let is_limited = match self.get_topic(caller, name).await {
             Ok(entry) => {
-                self.access.require(caller, name, &entry.value, Permission::Manage).is_err()
+                self.ctx.access.require(caller, name, &entry.value, Permission::Manage).is_err()
             }
             Err(
                 error @ (BrokerError::NotEnoughReplicas { .. } | BrokerError::Overloaded { .. }),
@@ -37,16 +37,17 @@ impl Objects {
         }
 
         let key = Topic::key(name)?;
-        self.records.confirm(&key).await?;
+        self.ctx.records.confirm(&key).await?;
         let keys = [key.clone(), RecordKey::name_policy()];
         let check = || {
-            let record = self.catalog.live(&key);
+            let record = self.ctx.catalog.live(&key);
             let (_, topic) = require_live::<Topic>(record.as_ref())?;
-            self.access.require_any_permission(caller, name, topic)?;
-            self.access.check_trust(caller, name, topic)?;
+            self.ctx.access.require_any_permission(caller, name, topic)?;
+            self.ctx.access.check_trust(caller, name, topic)?;
             Ok(declaration.differences(topic))
         };
-        let differences = self.records.look_up(&keys, check).await.inspect_err(count_rejection)?;
+        let differences =
+            self.ctx.records.look_up(&keys, check).await.inspect_err(count_rejection)?;
 
         if differences.is_empty() { Ok(()) } else { Err(caller.config_conflict(differences)) }
     }
