@@ -29,7 +29,7 @@ pub mod replica;
 pub mod server;
 
 use maintenance::Maintenance;
-use operations::Operations;
+use operations::{Context, Operations};
 use quorum::coordinator::{Coordinator, CoordinatorDeps};
 use repair::Repairer;
 use std::sync::Arc;
@@ -52,8 +52,11 @@ impl Replication {
     pub fn new(deps: CoordinatorDeps) -> Self {
         let coordinator = Coordinator::new(deps);
         let repairer = Repairer::new(&coordinator);
-        let operations = Operations::new(&coordinator, &repairer);
-        let maintenance = Maintenance::new(&coordinator, &repairer, &operations);
+
+        let ctx = Context::new(&coordinator, &repairer);
+        let operations = Operations::new(&ctx);
+        let maintenance = Maintenance::new(&ctx, &operations);
+
         Self { coordinator, repairer, operations, maintenance }
     }
 }

@@ -1,8 +1,8 @@
 //! Starts repair, and periodically looks for work that a failure or a restart has left unfinished.
 
 use super::close_gaps::ContextCompactor;
-use crate::quorum::coordinator::Coordinator;
-use crate::repair::{NEXT_ROUND, REPAIR_TASK, Repairer};
+use crate::operations::Context;
+use crate::repair::{NEXT_ROUND, REPAIR_TASK};
 use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
@@ -20,24 +20,13 @@ const RECORD_WAKEUP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Looks for unfinished work in the active streams.
 pub struct StreamChecks {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
+    ctx: Context,
     compactor: Arc<ContextCompactor>,
 }
 
 impl StreamChecks {
-    pub(super) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
-        compactor: &Arc<ContextCompactor>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            compactor: compactor.clone(),
-        })
+    pub(super) fn new(ctx: &Context, compactor: &Arc<ContextCompactor>) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone(), compactor: compactor.clone() })
     }
 
     /// Starts the tasks that repair streams and look for unfinished work, once this node may vote.
@@ -51,21 +40,23 @@ impl StreamChecks {
 
     /// Looks for unfinished work in the active streams.
     async fn check_streams(self: Arc<Self>) -> Step {
-        self.replica.reclaim_memory();
+        self.ctx.replica.reclaim_memory();
         let mut pruned = 0;
-        for cell in self.replica.cells_needing_maintenance() {
+        for cell in self.ctx.replica.cells_needing_maintenance() {
             let check = self.check_stream(&cell, pruned < PRUNED_STREAMS_MAX);
-            let result = self.replica.tasks().isolate(CHECKS_TASK, cell.generation, check).await;
+            let result =
+                self.ctx.replica.tasks().isolate(CHECKS_TASK, cell.generation, check).await;
             pruned += usize::from(result == Ok(true));
         }
         #[allow(clippy::cast_precision_loss, reason = "a gauge")]
-        metrics::gauge!("tertulia_repairs_pending").set(self.replica.repair_queue().len() as f64);
+        metrics::gauge!("tertulia_repairs_pending")
+            .set(self.ctx.replica.repair_queue().len() as f64);
         Step::next(NEXT_ROUND)
     }
 
     /// Returns whether it tried to prune the stream's past incarnations.
     async fn check_stream(&self, cell: &Arc<StreamCell>, may_prune: bool) -> bool {
-        self.repairer.check_corrupt_messages(cell).await;
+        self.ctx.repairer.check_corrupt_messages(cell).await;
         // This is how a new dispatcher finds messages that its predecessor did not expire or
         // dead-letter.
         if cell.decide(|stream| stream.has_reader_with(ReaderFlag::MaintenanceDue)) {
@@ -73,8 +64,8 @@ impl StreamChecks {
         }
         cell.renotify();
         // A jump in the cluster clock may have made delayed messages due.
-        if let Some(at_ms) = self.replica.with_state(cell, |stream, _| stream.next_wake_ms()) {
-            self.replica.timers().set(cell, at_ms);
+        if let Some(at_ms) = self.ctx.replica.with_state(cell, |stream, _| stream.next_wake_ms()) {
+            self.ctx.replica.timers().set(cell, at_ms);
         }
         may_prune && self.compactor.prune_if_due(cell).await
     }
@@ -90,7 +81,7 @@ struct RepairStarter {
 impl RepairStarter {
     /// Starts the tasks that a voter runs once, whatever its peers are.
     fn start_node_tasks(&self) {
-        let StreamChecks { replica, repairer, .. } = &*self.checks;
+        let Context { replica, repairer, .. } = &self.checks.ctx;
         let tasks = replica.tasks();
 
         // Pending comparisons do not survive a restart, so compare all streams. Streams assigned
@@ -111,7 +102,7 @@ impl RepairStarter {
 
 impl Task for RepairStarter {
     async fn step(&mut self) -> Step {
-        let StreamChecks { coordinator, replica, repairer, .. } = &*self.checks;
+        let Context { coordinator, replica, repairer, .. } = &self.checks.ctx;
         let layouts = coordinator.layouts();
         let tasks = replica.tasks();
         self.version = layouts.current().layout.version;
@@ -133,7 +124,7 @@ impl Task for RepairStarter {
     }
 
     async fn event(&mut self) {
-        self.checks.coordinator.layouts().wait_for_newer(self.version).await;
+        self.checks.ctx.coordinator.layouts().wait_for_newer(self.version).await;
     }
 }
 

@@ -4,9 +4,9 @@
 //! past incarnations of a node once all their messages are settled.
 
 use super::link::Link;
-use crate::quorum::coordinator::{Coordinator, StreamRef};
-use crate::repair::{Repairer, requests};
-use crate::replica::Replica;
+use crate::operations::Context;
+use crate::quorum::coordinator::StreamRef;
+use crate::repair::requests;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,18 +26,12 @@ const OPEN_GAPS_MAX: usize = 32;
 
 /// Keeps the sets of seen message ids small.
 pub struct ContextCompactor {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
+    ctx: Context,
 }
 
 impl ContextCompactor {
-    pub(super) fn new(coordinator: &Arc<Coordinator>, repairer: &Arc<Repairer>) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-        })
+    pub(super) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone() })
     }
 
     /// Counts the messages forwarded over a link. Once enough have accumulated, closes the gaps
@@ -53,7 +47,7 @@ impl ContextCompactor {
         if should_close {
             let compactor = self.clone();
             let link = link.with_new_deadline();
-            self.replica.spawn().task(Box::pin(async move {
+            self.ctx.replica.spawn().task(Box::pin(async move {
                 // If a replica does not respond, the next batch of messages triggers a retry.
                 let _ = compactor.close_gaps(&link).await;
                 if should_prune {
@@ -70,10 +64,10 @@ impl ContextCompactor {
             return false;
         }
 
-        let Some(stream) = self.coordinator.find_stream(cell.generation) else { return false };
+        let Some(stream) = self.ctx.coordinator.find_stream(cell.generation) else { return false };
         let are_all_up =
-            || stream.view.replicas().into_iter().all(|node| self.coordinator.is_up(node));
-        if !self.coordinator.is_dispatcher(&stream)
+            || stream.view.replicas().into_iter().all(|node| self.ctx.coordinator.is_up(node));
+        if !self.ctx.coordinator.is_dispatcher(&stream)
             || !are_all_up()
             || !cell.compaction.start_pruning_if_due()
         {
@@ -117,7 +111,7 @@ impl ContextCompactor {
         path: CopyPath,
     ) -> Option<Vec<IncarnationRanges>> {
         let request = requests::Incarnations { stream: stream.generation, path };
-        let responses = self.repairer.query_all(stream, request).await.require_all()?;
+        let responses = self.ctx.repairer.query_all(stream, request).await.require_all()?;
         Some(responses.into_iter().map(|(_, ranges)| ranges).collect())
     }
 
@@ -128,7 +122,7 @@ impl ContextCompactor {
         }
         let op = StoreOp { header: stream.header(), envelopes: Vec::new(), closed };
         let is_stored = |response| matches!(response, Response::Stored(_));
-        self.coordinator.poll_all(stream, Request::Store(op), is_stored).await;
+        self.ctx.coordinator.poll_all(stream, Request::Store(op), is_stored).await;
     }
 
     /// Closes the gaps that a link has left in its target. Returns `None` if a replica of either
@@ -137,16 +131,16 @@ impl ContextCompactor {
     pub async fn close_gaps(&self, link: &Link) -> Option<()> {
         let stream = link.source.generation;
         let reader = link.reader;
-        if !self.coordinator.is_replica(&link.source) {
+        if !self.ctx.coordinator.is_replica(&link.source) {
             return None;
         }
 
         // Read this first, or a message that arrives after the reports would appear to be settled.
-        let cell = self.replica.cell(stream).await.ok()?;
+        let cell = self.ctx.replica.cell(stream).await.ok()?;
         let seen = cell.decide(|state| state.seen_sequences());
 
         let progress =
-            self.repairer.query_all(&link.source, requests::Progress { stream, reader }).await;
+            self.ctx.repairer.query_all(&link.source, requests::Progress { stream, reader }).await;
         let reports = progress
             .require_all()?
             .into_iter()
@@ -158,7 +152,7 @@ impl ContextCompactor {
             // The progress ends at the first pending message, which may be delayed, leased or dead
             // for days. Ask for full reports, which also cover the messages behind it.
             let request = requests::SourceReport { stream, reader };
-            let responses = self.repairer.query_all(&link.source, request).await;
+            let responses = self.ctx.repairer.query_all(&link.source, request).await;
             let reports = responses.require_all()?.into_iter().collect();
             open = self.close_settled_gaps(link, reports, &seen).await?;
         }
@@ -180,7 +174,7 @@ impl ContextCompactor {
 
         // Query the target after the source, so that all messages forwarded earlier have arrived.
         let request = requests::Gaps { stream: link.target.generation, limits: source.limits() };
-        let responses = self.repairer.query_all(&link.target, request).await.require_all()?;
+        let responses = self.ctx.repairer.query_all(&link.target, request).await.require_all()?;
 
         let required =
             if rule_on(Rule::ClosingGapsRequiresAllReplicas) { responses.len() } else { 1 };

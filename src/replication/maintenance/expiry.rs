@@ -5,15 +5,16 @@
 //! [MaintenanceRequiresLease].
 
 use super::expiry_log::{Expired, ExpiryLog};
-use crate::operations::disk_reader::{DiskReader, Payload};
+use crate::operations::Context;
+use crate::operations::disk_reader::Payload;
 use crate::operations::settle::internal_leases::{BATCH_MESSAGES, InternalLeases};
 use crate::operations::settle::{SettleOutcome, Settlements};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::read::MessageRow;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
-use crate::replica::{Replica, scan, settings};
+use crate::replica::{scan, settings};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::blocking;
@@ -43,9 +44,7 @@ pub struct MaintenanceReport {
 
 /// Expires and dead-letters messages, and deletes purged rows.
 pub struct Expiry {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    disk_reader: Arc<DiskReader>,
+    ctx: Context,
     settlements: Arc<Settlements>,
     internal_leases: Arc<InternalLeases>,
     expiry_log: ExpiryLog,
@@ -53,15 +52,12 @@ pub struct Expiry {
 
 impl Expiry {
     pub(super) fn new(
-        coordinator: &Arc<Coordinator>,
-        disk_reader: &Arc<DiskReader>,
+        ctx: &Context,
         settlements: &Arc<Settlements>,
         internal_leases: &Arc<InternalLeases>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            disk_reader: disk_reader.clone(),
+            ctx: ctx.clone(),
             settlements: settlements.clone(),
             internal_leases: internal_leases.clone(),
             expiry_log: ExpiryLog::default(),
@@ -79,7 +75,7 @@ impl Expiry {
         stream: &StreamRef,
         reader: SubscriptionId,
     ) -> Result<MaintenanceReport, ReplicaError> {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let cell = replica.cell(stream.generation).await?;
         let mut report = MaintenanceReport::default();
 
@@ -90,7 +86,7 @@ impl Expiry {
 
         // Only the dispatcher does this. Concurrent requests from several replicas would split the
         // votes.
-        while matches!(self.coordinator.route_to_dispatcher(stream), Route::Local) {
+        while matches!(self.ctx.coordinator.route_to_dispatcher(stream), Route::Local) {
             if report.expired + report.dead_lettered >= (STEPS_PER_RUN * BATCH_MESSAGES) as u64 {
                 cell.schedule_maintenance();
                 break;
@@ -139,11 +135,11 @@ impl Expiry {
         reader: SubscriptionId,
         retention_ms: u64,
     ) -> Result<u64, ReplicaError> {
-        if matches!(self.coordinator.route_to_dispatcher(stream), Route::Remote(_)) {
+        if matches!(self.ctx.coordinator.route_to_dispatcher(stream), Route::Remote(_)) {
             return Ok(0);
         }
 
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let cell = replica.cell(stream.generation).await?;
         if !replica.decide(&cell, reader, |state, _| state.has_expirable_messages(reader)) {
             return Ok(0);
@@ -207,7 +203,7 @@ impl Expiry {
         reader: SubscriptionId,
         after: Option<Position>,
     ) -> Result<bool, ReplicaError> {
-        let page = self.disk_reader.scan_positions(stream, reader, after, BATCH_MESSAGES).await;
+        let page = self.ctx.disk_reader.scan_positions(stream, reader, after, BATCH_MESSAGES).await;
         let positions = page.as_ref().map_or(&[][..], |(positions, _)| positions);
         cell.decide(|state| state.advance_retention_scan(reader, positions));
         page.map(|(positions, _)| !positions.is_empty())
@@ -241,7 +237,7 @@ impl Expiry {
         retention_ms: u64,
     ) -> Result<(Vec<Position>, Option<u64>), ReplicaError> {
         let payloads =
-            self.disk_reader.read_payloads(stream, positions.to_vec(), RECEIVE_BYTES_MAX).await;
+            self.ctx.disk_reader.read_payloads(stream, positions.to_vec(), RECEIVE_BYTES_MAX).await;
         if payloads.is_empty() && !positions.is_empty() {
             return Err(ReplicaError::Overloaded);
         }
@@ -250,9 +246,9 @@ impl Expiry {
         let mut aged_at_ms = Vec::new();
         for (position, payload) in positions.iter().zip(payloads) {
             if matches!(payload, Payload::Missing) {
-                self.replica.mark_message_corrupt(cell, *position);
+                self.ctx.replica.mark_message_corrupt(cell, *position);
             }
-            self.replica.with_state(cell, |state, now_ms| {
+            self.ctx.replica.with_state(cell, |state, now_ms| {
                 let mut check_ms = now_ms + RECHECK_DELAY_MS;
                 if let Payload::Found(message) = &payload {
                     aged_at_ms.push(message.entered_at().elapsed_at_ms(retention_ms));
@@ -277,11 +273,15 @@ impl Expiry {
         reader: SubscriptionId,
         mut positions: Vec<Position>,
     ) -> Result<u64, ReplicaError> {
-        let name = || settings::reader_name(self.replica.catalog(), stream.generation, reader);
+        let name = || settings::reader_name(self.ctx.replica.catalog(), stream.generation, reader);
 
         let mut dead_lettered =
             self.dead_letter_if_exhausted(cell, stream, reader, &mut positions).await?;
-        if settings::should_dead_letter_expired(self.replica.catalog(), stream.generation, reader) {
+        if settings::should_dead_letter_expired(
+            self.ctx.replica.catalog(),
+            stream.generation,
+            reader,
+        ) {
             let live = cell.decide(|state| {
                 let is_live = |at: &mut Position| {
                     state.attempt(reader, at.1).is_none_or(|attempt| attempt.dead_letter.is_none())
@@ -325,7 +325,7 @@ impl Expiry {
         reader: SubscriptionId,
         expired: &mut Vec<Position>,
     ) -> Result<u64, ReplicaError> {
-        let exhausted = self.replica.with_state(cell, |state, now_ms| {
+        let exhausted = self.ctx.replica.with_state(cell, |state, now_ms| {
             let is_exhausted = |at: &mut Position| {
                 state.message_state(reader, *at, now_ms) == MessageState::Failed
             };
@@ -353,10 +353,10 @@ impl Expiry {
 
         // A restored message has an old timestamp, but may expire after those behind it.
         let is_old = self.is_head_expired(stream, SubscriptionId::QUEUE, retention_ms).await?
-            || hlc.wall_ms.saturating_add(retention_ms) <= self.replica.now().wall_ms;
-        let Some(cell) = self.replica.loaded_cell(stream.generation) else {
+            || hlc.wall_ms.saturating_add(retention_ms) <= self.ctx.replica.now().wall_ms;
+        let Some(cell) = self.ctx.replica.loaded_cell(stream.generation) else {
             // Only a loaded stream has timers for its TTLs.
-            let all = self.replica.catalog().subscriptions_of(stream.generation).into_iter();
+            let all = self.ctx.replica.catalog().subscriptions_of(stream.generation).into_iter();
             return Ok(all.map(|(_, it)| SubscriptionId::from_generation(it.generation)).collect());
         };
 
@@ -373,10 +373,10 @@ impl Expiry {
         generation: Generation,
         reader: SubscriptionId,
     ) -> Result<Option<Position>, ReplicaError> {
-        let store = self.replica.store().clone();
+        let store = self.ctx.replica.store().clone();
         let read = move || scan::positions(&store, generation, reader, None, 1);
-        let page = blocking(&**self.replica.spawn(), read).await;
-        Ok(page.map_err(|error| self.replica.handle_read_error(generation, &error))?.0.pop())
+        let page = blocking(&**self.ctx.replica.spawn(), read).await;
+        Ok(page.map_err(|error| self.ctx.replica.handle_read_error(generation, &error))?.0.pop())
     }
 
     /// Logs the recent expiries, unless that was done a short time ago. Call it periodically.
@@ -391,7 +391,7 @@ impl Expiry {
         stream: &StreamRef,
         reader: SubscriptionId,
     ) -> Result<(), ReplicaError> {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         for _ in 0..STEPS_PER_RUN {
             if !cell.decide(|state| state.needs_sweep(reader)) {
                 return Ok(());
@@ -407,6 +407,7 @@ impl Expiry {
             } else {
                 let sweep = cell.decide(|state| state.take_sweep(reader));
                 let (positions, next) = self
+                    .ctx
                     .disk_reader
                     .scan_positions(stream, reader, sweep.after, BATCH_MESSAGES)
                     .await?;
@@ -439,7 +440,7 @@ impl Expiry {
     ) -> Result<bool, ReplicaError> {
         let generation = stream.generation;
         let Some(first) = self.first_position(generation, reader).await? else { return Ok(false) };
-        let message = match self.replica.read_messages(generation, vec![first]).await?.pop() {
+        let message = match self.ctx.replica.read_messages(generation, vec![first]).await?.pop() {
             Some(MessageRow::Intact(message)) => message,
             // A corrupt message may remain for a long time, and must not block expiry of the
             // messages behind it.
@@ -449,12 +450,12 @@ impl Expiry {
 
         // Load the stream if memory allows, so that a client does not have to wait for it later.
         // Metrics also cover only loaded streams.
-        if self.replica.loaded.has_capacity() && self.coordinator.is_replica(stream) {
-            _ = self.replica.cell(generation).await;
+        if self.ctx.replica.loaded.has_capacity() && self.ctx.coordinator.is_replica(stream) {
+            _ = self.ctx.replica.cell(generation).await;
         }
 
         let ttl_ms = Some(message.envelope.header.ttl_ms).filter(|ms| *ms > 0);
-        let age_ms = message.age_ms(self.replica.service_clock().now_ms());
+        let age_ms = message.age_ms(self.ctx.replica.service_clock().now_ms());
         Ok(age_ms >= retention_ms.min(ttl_ms.unwrap_or(u64::MAX)))
     }
 }

@@ -5,9 +5,9 @@
 //! that forgot it [KeyGcRequiresAllReplicas]. A message forwarded over a link is forgotten only
 //! once its original is settled too [ForwardedIdsDeriveFromSource].
 
-use crate::quorum::coordinator::{Coordinator, StreamRef};
-use crate::repair::{Repairer, requests};
-use crate::replica::Replica;
+use crate::operations::Context;
+use crate::quorum::coordinator::StreamRef;
+use crate::repair::requests;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,25 +34,19 @@ const GRACE_MS: u64 = (OPERATION_TIMEOUT.as_secs() + 1) * 1_000;
 
 /// Forgets expired deduplication keys.
 pub struct KeyGc {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
+    ctx: Context,
 }
 
 impl KeyGc {
-    pub(super) fn new(coordinator: &Arc<Coordinator>, repairer: &Arc<Repairer>) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-        })
+    pub(super) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone() })
     }
 
     /// Starts the task that forgets expired keyed messages.
     pub fn start_key_gc(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
         const NEXT: Wake = Wake::after(DEDUP_KEY_GC_INTERVAL);
         tasks.start_fn(TASK, NEXT, self, |collector| async move {
-            let failed = if collector.coordinator.layouts().is_voter() {
+            let failed = if collector.ctx.coordinator.layouts().is_voter() {
                 collector.gc_dedup_keys().await
             } else {
                 0
@@ -67,13 +61,13 @@ impl KeyGc {
     #[boxed]
     pub async fn gc_dedup_keys(&self) -> usize {
         let mut failed = 0;
-        for cell in self.replica.cells_needing_maintenance() {
-            let Some(stream) = self.coordinator.find_stream(cell.generation) else { continue };
+        for cell in self.ctx.replica.cells_needing_maintenance() {
+            let Some(stream) = self.ctx.coordinator.find_stream(cell.generation) else { continue };
             let collect = async {
                 self.gc_sender_keys(&stream, &cell).await
                     & self.gc_forwarded_message_keys(&stream, &cell).await
             };
-            let result = self.replica.tasks().isolate(TASK, cell.generation, collect).await;
+            let result = self.ctx.replica.tasks().isolate(TASK, cell.generation, collect).await;
             failed += usize::from(result == Ok(false));
         }
         failed
@@ -83,7 +77,7 @@ impl KeyGc {
     async fn gc_sender_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) -> bool {
         let mut after = None;
         for _ in 0..REQUESTS_PER_STREAM_MAX {
-            let page = self.replica.with_state(cell, |state, now_ms| {
+            let page = self.ctx.replica.with_state(cell, |state, now_ms| {
                 state.retirable_keys(now_ms, GRACE_MS, after, KEYS_PER_REQUEST)
             });
             let Some(last) = page.last().filter(|it| Some(**it) != after) else { break };
@@ -104,7 +98,7 @@ impl KeyGc {
     /// Forgets forwarded messages whose originals are settled on every replica of the source
     /// [ForwardedIdsDeriveFromSource]. Returns whether it succeeded.
     async fn gc_forwarded_message_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) -> bool {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let mut after = cell.copies_cursor.lock().take();
         let mut unanswered_pages = 0;
         // Skip an unresponsive source until the next round, so that it does not delay the other
@@ -155,13 +149,13 @@ impl KeyGc {
         reader: SubscriptionId,
         copies: &[(KeyedId, Dot)],
     ) -> Option<Vec<(KeyedId, bool)>> {
-        let are_settled = match self.coordinator.find_stream(stream) {
+        let are_settled = match self.ctx.coordinator.find_stream(stream) {
             Some(source) => {
                 let dots = copies.iter().map(|(_, dot)| *dot).collect();
                 let request = requests::NotPending { stream, reader, dots };
                 self.confirm_on_all(&source, request, copies.len()).await?
             }
-            None if self.coordinator.has_record(stream) => return None,
+            None if self.ctx.coordinator.has_record(stream) => return None,
             // A deleted source cannot forward the messages again.
             None => vec![true; copies.len()],
         };
@@ -178,7 +172,7 @@ impl KeyGc {
         count: usize,
     ) -> Option<Vec<bool>> {
         let mut confirmed = vec![true; count];
-        for (_, flags) in self.repairer.query_all(stream, request).await.require_all()? {
+        for (_, flags) in self.ctx.repairer.query_all(stream, request).await.require_all()? {
             for (i, is_confirmed) in confirmed.iter_mut().enumerate() {
                 *is_confirmed &= flags.get(i) == Some(&true);
             }
@@ -194,7 +188,7 @@ impl KeyGc {
         cell: &Arc<StreamCell>,
         ids: &[KeyedId],
     ) -> Option<()> {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let windows = replica.with_state(cell, |state, _| state.dedup_windows(ids));
         let request = requests::CanForget { stream: stream.generation, windows: windows.clone() };
         let are_expired = self.confirm_on_all(stream, request, windows.len()).await?;

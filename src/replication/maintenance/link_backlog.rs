@@ -2,6 +2,7 @@
 //! does, so messages that are not due cost nothing.
 
 use super::links::{Link, LinkMover};
+use crate::operations::Context;
 use crate::replica::stream_cell::{Side, StreamCell};
 use std::sync::Arc;
 use tertulia_base::boxed;
@@ -27,7 +28,7 @@ impl<'a> LinkBacklog<'a> {
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
     #[inline]
     pub async fn open(links: &'a LinkMover, link: &'a Link) -> Result<Self, ReplicaError> {
-        let cell = links.replica.cell(link.source.generation).await?;
+        let cell = links.ctx.replica.cell(link.source.generation).await?;
         Ok(Self { links, link, cell, picked: Vec::new(), last_dead: None })
     }
 
@@ -38,7 +39,7 @@ impl<'a> LinkBacklog<'a> {
     /// Returns [`ReplicaError`] if the disk cannot be read.
     #[boxed]
     pub async fn next_batch(&mut self, bytes_max: u64) -> Result<Vec<Position>, ReplicaError> {
-        let LinkMover { replica, disk_reader, .. } = self.links;
+        let Context { replica, disk_reader, .. } = &self.links.ctx;
         let reader = self.link.reader;
 
         if self.link.ingress() == Ingress::DeadLetter {
@@ -88,7 +89,7 @@ impl Drop for LinkBacklog<'_> {
             return;
         }
         let reader = self.link.reader;
-        let now_ms = self.links.replica.service_clock().now_ms();
+        let now_ms = self.links.ctx.replica.service_clock().now_ms();
         self.cell.try_decide(|state| {
             for position in &self.picked {
                 state.unpick(reader, state.local_position(*position), None, now_ms);

@@ -6,16 +6,14 @@
 //! between the two steps, the transfer is repeated.
 
 use super::close_gaps::ContextCompactor;
-use crate::operations::Operations;
 use crate::operations::admin::history::HistoryReader;
-use crate::operations::disk_reader::{DiskReader, Payload};
+use crate::operations::disk_reader::Payload;
 use crate::operations::send::{Sends, StoreOutcome};
 use crate::operations::settle::internal_leases::InternalLeases;
 use crate::operations::settle::{SettleOutcome, Settlements, unleased_item};
-use crate::quorum::coordinator::Coordinator;
-use crate::repair::Repairer;
+use crate::operations::{Context, Operations};
+use crate::replica::settings;
 use crate::replica::stream_cell::StreamCell;
-use crate::replica::{Replica, settings};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::boxed;
@@ -134,10 +132,7 @@ fn pin_for(cell: &StreamCell, link: &Link, copy: &LinkCopy) -> Option<SettleItem
 
 /// Moves messages over links.
 pub struct LinkMover {
-    coordinator: Arc<Coordinator>,
-    pub(super) replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
-    pub(super) disk_reader: Arc<DiskReader>,
+    pub(super) ctx: Context,
     history: Arc<HistoryReader>,
     sends: Arc<Sends>,
     settlements: Arc<Settlements>,
@@ -147,16 +142,12 @@ pub struct LinkMover {
 
 impl LinkMover {
     pub(super) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
+        ctx: &Context,
         operations: &Operations,
         compactor: &Arc<ContextCompactor>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            disk_reader: operations.disk_reader.clone(),
+            ctx: ctx.clone(),
             history: operations.history.clone(),
             sends: operations.sends.clone(),
             settlements: operations.settlements.clone(),
@@ -180,7 +171,7 @@ impl LinkMover {
         let keyed: Vec<KeyedId> = positions.iter().filter_map(|(_, dot)| dot.key()).collect();
         if !keyed.is_empty() {
             let source = link.source.with_new_deadline();
-            let winners = self.repairer.stored_on_majority(&source, &keyed).await;
+            let winners = self.ctx.repairer.stored_on_majority(&source, &keyed).await;
             positions.retain(|(_, dot)| dot.key().is_none_or(|key| winners.contains(&key)));
         }
         if positions.is_empty() {
@@ -205,7 +196,7 @@ impl LinkMover {
         link: &Link,
         positions: Vec<Position>,
     ) -> Result<Moved, ReplicaError> {
-        let cell = self.replica.cell(link.source.generation).await?;
+        let cell = self.ctx.replica.cell(link.source.generation).await?;
         let mut pending = self.filter_movable_messages(link, &cell, &positions).await?;
         if link.ingress() == Ingress::DeadLetter {
             self.add_last_errors(link, &cell, &mut pending).await?;
@@ -220,8 +211,11 @@ impl LinkMover {
         while !pending.is_empty() && result.is_ok() {
             let positions = pending.iter().map(|it| it.position).collect();
             // Read only as much as fits in memory.
-            let payloads =
-                self.disk_reader.read_payloads(&link.source, positions, RECEIVE_BYTES_MAX).await;
+            let payloads = self
+                .ctx
+                .disk_reader
+                .read_payloads(&link.source, positions, RECEIVE_BYTES_MAX)
+                .await;
             if payloads.is_empty() || link.source.deadline.remaining().is_zero() {
                 result = Err(ReplicaError::Overloaded);
                 break;
@@ -267,9 +261,15 @@ impl LinkMover {
     /// Fetches the target's record if this node may have missed a purge. Copies with the old purge
     /// counter would be removed, although they were made later [PurgesKeepTheirBoundary].
     async fn refresh_target(&self, link: &Link) -> Result<(), ReplicaError> {
-        let found = self.replica.catalog().stream_by_generation(link.target.generation);
+        let found = self.ctx.replica.catalog().stream_by_generation(link.target.generation);
         let Some((key, _)) = found else { return Ok(()) };
-        self.coordinator.deps.registers.ensure_fresh(&key).await.map_err(|_| ReplicaError::Behind)
+        self.ctx
+            .coordinator
+            .deps
+            .registers
+            .ensure_fresh(&key)
+            .await
+            .map_err(|_| ReplicaError::Behind)
     }
 
     /// Adds the last errors to a batch of dead letters. The reasons that this replica has missed are
@@ -281,7 +281,8 @@ impl LinkMover {
         sources: &mut [CopySource],
     ) -> Result<(), ReplicaError> {
         let dots = sources.iter().map(|it| it.position.1).collect();
-        let errors = self.disk_reader.read_last_errors(cell, &link.source, link.reader, dots).await;
+        let errors =
+            self.ctx.disk_reader.read_last_errors(cell, &link.source, link.reader, dots).await;
         let mut without_reason = Vec::new();
         for (source, error) in sources.iter_mut().zip(errors) {
             source.last_error = error;
@@ -315,14 +316,15 @@ impl LinkMover {
         // message of the same group [OldestInGroupFirst].
         let is_ordered = !moves_dead_letters
             && self
+                .ctx
                 .replica
                 .decide(cell, reader, |state, _| state.needs_group_order(reader, positions));
-        if is_ordered && !self.repairer.sync_with_quorum(&link.source, Instant::now()).await {
+        if is_ordered && !self.ctx.repairer.sync_with_quorum(&link.source, Instant::now()).await {
             return Err(ReplicaError::Behind);
         }
 
         // Read in one step, so that a concurrent repair cannot change only some of the timestamps.
-        Ok(self.replica.decide(cell, reader, |state, now_ms| {
+        Ok(self.ctx.replica.decide(cell, reader, |state, now_ms| {
             let is_dead =
                 |at: &Position| state.message_state(reader, *at, now_ms) == MessageState::Dead;
             let movable = if moves_dead_letters {
@@ -351,13 +353,14 @@ impl LinkMover {
         blocked_groups: &mut BTreeSet<GroupHash>,
     ) -> Batch {
         let mut batch = Batch::default();
-        let target = self.replica.catalog().stream_record(link.target.generation);
+        let target = self.ctx.replica.catalog().stream_record(link.target.generation);
         let Some(queue) = target.as_ref().and_then(|it| it.queue()) else {
             return batch;
         };
 
         // Read for each batch, because the settings may have changed since the link was built.
-        let found = self.replica.catalog().subscription_by_generation(Generation(link.reader.0));
+        let found =
+            self.ctx.replica.catalog().subscription_by_generation(Generation(link.reader.0));
         let subscription = found.as_ref().and_then(|(_, record)| record.subscription());
         let is_delivery = link.ingress() == Ingress::Link && link.reader != SubscriptionId::QUEUE;
         let settings = subscription.filter(|_| is_delivery).map(|it| &it.config);
@@ -441,7 +444,7 @@ impl LinkMover {
         // This link may be the message's only reader. Unless the corruption is recorded here, it
         // would never be repaired.
         if decrypted.is_none() {
-            self.replica.mark_message_corrupt(cell, position);
+            self.ctx.replica.mark_message_corrupt(cell, position);
         }
         decrypted
     }
@@ -480,7 +483,7 @@ impl LinkMover {
         // The publish and the maintenance task may both have read the message, so take turns and
         // skip what the other has dead-lettered.
         let _lock = cell.dead_letter_lock.lock().await;
-        self.replica.decide(cell, *reader, |state, now_ms| {
+        self.ctx.replica.decide(cell, *reader, |state, now_ms| {
             rejected
                 .retain(|at, _| state.message_state(*reader, *at, now_ms) != MessageState::Dead);
         });
@@ -513,7 +516,7 @@ impl LinkMover {
         link: &Link,
         copies: &mut Vec<LinkCopy>,
     ) -> Result<(), ReplicaError> {
-        let cell = self.replica.cell(link.source.generation).await?;
+        let cell = self.ctx.replica.cell(link.source.generation).await?;
         for copy in copies.iter_mut() {
             copy.pin = pin_for(&cell, link, copy);
         }
@@ -691,7 +694,7 @@ impl LinkMover {
         let link_id = if rule_on(Rule::ForwardedIdsDeriveFromSource) {
             link.id
         } else {
-            LinkId(self.coordinator.rng().bytes())
+            LinkId(self.ctx.coordinator.rng().bytes())
         };
         let dot = source.dot.derive_copy(link_id, hop);
         let is_dead_letter = matches!(link.provenance, Provenance::DeadLetter(_));
@@ -703,7 +706,7 @@ impl LinkMover {
             Arc::new(Original { stream, reader, dot: source.dot, dead_letter_link })
         });
 
-        let now_ms = self.coordinator.clock().wall_ms();
+        let now_ms = self.ctx.coordinator.clock().wall_ms();
         let ttl_ms =
             source.ttl_ms.saturating_sub(now_ms.saturating_sub(source.entered_ms())).max(1);
         let was_dead_lettered = is_dead_letter || attempt.is_some_and(|it| it.was_dead_lettered());
@@ -719,7 +722,7 @@ impl LinkMover {
             waited_ms: now_ms.saturating_sub(source.sent_ms),
             dedup: None,
             hop,
-            purges: settings::purges(self.replica.catalog(), link.target.generation),
+            purges: settings::purges(self.ctx.replica.catalog(), link.target.generation),
             set_version: 0,
             matched: Vec::new(),
             ..source.clone()

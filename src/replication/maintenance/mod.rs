@@ -11,9 +11,7 @@ pub mod link_backlog;
 pub mod links;
 pub mod orphan_leases;
 
-use super::operations::Operations;
-use super::quorum::coordinator::Coordinator;
-use super::repair::Repairer;
+use super::operations::{Context, Operations};
 use checks::StreamChecks;
 use close_gaps::ContextCompactor;
 use expiry::Expiry;
@@ -34,23 +32,14 @@ pub struct Maintenance {
 
 impl Maintenance {
     /// Creates the components in dependency order.
-    pub(super) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
-        operations: &Operations,
-    ) -> Arc<Self> {
-        let compactor = ContextCompactor::new(coordinator, repairer);
+    pub(super) fn new(ctx: &Context, operations: &Operations) -> Arc<Self> {
+        let compactor = ContextCompactor::new(ctx);
         Arc::new(Self {
-            links: LinkMover::new(coordinator, repairer, operations, &compactor),
-            expiry: Expiry::new(
-                coordinator,
-                &operations.disk_reader,
-                &operations.settlements,
-                &operations.internal_leases,
-            ),
-            key_gc: KeyGc::new(coordinator, repairer),
-            orphan_leases: OrphanLeases::new(coordinator, repairer),
-            checks: StreamChecks::new(coordinator, repairer, &compactor),
+            links: LinkMover::new(ctx, operations, &compactor),
+            expiry: Expiry::new(ctx, &operations.settlements, &operations.internal_leases),
+            key_gc: KeyGc::new(ctx),
+            orphan_leases: OrphanLeases::new(ctx),
+            checks: StreamChecks::new(ctx, &compactor),
             compactor,
         })
     }

@@ -2,10 +2,10 @@
 //! not. Such a grant would otherwise hide its messages until it expires [RejectAbandonedBallots].
 //! So would a lease whose release this replica has missed.
 
-use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::operations::Context;
+use crate::quorum::coordinator::StreamRef;
+use crate::repair::ATTEMPTS_MAX;
 use crate::repair::stale_leases::Evidence;
-use crate::repair::{ATTEMPTS_MAX, Repairer};
-use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::StreamExt as _;
@@ -35,18 +35,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Drops the grants that missed a majority.
 pub struct OrphanLeases {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
+    ctx: Context,
 }
 
 impl OrphanLeases {
-    pub(super) fn new(coordinator: &Arc<Coordinator>, repairer: &Arc<Repairer>) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-        })
+    pub(super) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone() })
     }
 
     /// Starts the tasks that check old grants and rejected releases.
@@ -54,7 +48,7 @@ impl OrphanLeases {
         let this = self.clone();
         tasks.start(RELEASES_TASK, move || ReleaseCheck(this.clone()));
         tasks.start_fn(TASK, Wake::after(GRANT_CHECK_AGE / 2), self, |checker| async move {
-            let is_voter = checker.coordinator.layouts().is_voter();
+            let is_voter = checker.ctx.coordinator.layouts().is_voter();
             let undecided = if is_voter { checker.check_grants(GRANT_CHECK_AGE).await } else { 0 };
             let error = (undecided > 0).then_some("failed to check leases: a replica is offline");
             Step::next(Wake::after(GRANT_CHECK_AGE / 2)).backlog(undecided).error(error)
@@ -66,15 +60,15 @@ impl OrphanLeases {
     #[boxed]
     pub async fn check_grants(&self, age: Duration) -> usize {
         let mut undecided = 0;
-        for cell in self.replica.cells_needing_maintenance() {
-            let Some(stream) = self.coordinator.find_stream(cell.generation) else { continue };
+        for cell in self.ctx.replica.cells_needing_maintenance() {
+            let Some(stream) = self.ctx.coordinator.find_stream(cell.generation) else { continue };
             let check = async {
                 let undecided = self.check_stream_grants(&stream, &cell, age).await;
                 self.check_long_leases(&stream, &cell, 3 * age).await;
                 undecided
             };
             undecided +=
-                self.replica.tasks().isolate(TASK, cell.generation, check).await.unwrap_or(0);
+                self.ctx.replica.tasks().isolate(TASK, cell.generation, check).await.unwrap_or(0);
         }
         undecided
     }
@@ -85,7 +79,7 @@ impl OrphanLeases {
         cell: &Arc<StreamCell>,
         age: Duration,
     ) -> usize {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let now_ms = replica.service_clock().now_ms();
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let before_ms = now_ms.saturating_sub(age_ms);
@@ -112,7 +106,7 @@ impl OrphanLeases {
         cell: &Arc<StreamCell>,
         threshold: Duration,
     ) {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let threshold_ms = u64::try_from(threshold.as_millis()).unwrap_or(u64::MAX);
         for reader in cell.decide(|state| state.readers_with(ReaderFlag::Leases)) {
             let beyond_ms = replica.service_clock().now_ms().saturating_add(threshold_ms);
@@ -120,7 +114,7 @@ impl OrphanLeases {
                 cell.decide(|state| state.next_long_leases(reader, beyond_ms, ATTEMPTS_MAX));
             let stream = stream.with_new_deadline();
             let evidence = Evidence::BestAvailable;
-            self.repairer.end_stale_leases(&stream, cell, reader, &long_leases, evidence).await;
+            self.ctx.repairer.end_stale_leases(&stream, cell, reader, &long_leases, evidence).await;
         }
     }
 
@@ -133,7 +127,7 @@ impl OrphanLeases {
         reader: SubscriptionId,
         ballots: Vec<(RequesterId, u64)>,
     ) -> usize {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let local_node = replica.node();
         let request = Arc::new(Request::RejectBallots(stream.header(), reader, ballots.clone()));
         let peers: Vec<NodeId> =
@@ -141,7 +135,7 @@ impl OrphanLeases {
         let responses = self.collect_rejections(&peers, &request).await;
 
         let mut undecided = 0;
-        let has_offline_peer = peers.iter().any(|node| !self.coordinator.is_up(*node));
+        let has_offline_peer = peers.iter().any(|node| !self.ctx.coordinator.is_up(*node));
         for (i, ballot) in ballots.iter().enumerate() {
             let node_if_rejected = |(node, flags): &(NodeId, Vec<bool>)| {
                 (flags.get(i) == Some(&true)).then_some(*node)
@@ -171,7 +165,7 @@ impl OrphanLeases {
         request: &Arc<Request>,
     ) -> Vec<(NodeId, Vec<bool>)> {
         let query = |node: NodeId| {
-            let peer = self.coordinator.peers().get(node);
+            let peer = self.ctx.coordinator.peers().get(node);
             let request = request.clone();
             async move { Some((node, peer?.call(request, RESPONSE_TIMEOUT).await.ok()?.response)) }
         };
@@ -190,7 +184,7 @@ impl OrphanLeases {
         reader: SubscriptionId,
         ballot: (RequesterId, u64),
     ) {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let Ok(admission) = replica.admit(WriteClass::Reserve, GRANTS_PER_BATCH * ROW_BYTES) else {
             return;
         };
@@ -210,7 +204,7 @@ struct ReleaseCheck(Arc<OrphanLeases>);
 
 impl Task for ReleaseCheck {
     async fn step(&mut self) -> Step {
-        let OrphanLeases { coordinator, replica, repairer } = &*self.0;
+        let Context { coordinator, replica, repairer, .. } = &self.0.ctx;
         let missed = replica.missed_releases.take();
         tokio::time::sleep(RELEASE_CHECK_DELAY).await;
         let check = |((generation, reader), dots)| async move {
@@ -225,6 +219,6 @@ impl Task for ReleaseCheck {
     }
 
     async fn event(&mut self) {
-        self.0.replica.missed_releases.wait().await;
+        self.0.ctx.replica.missed_releases.wait().await;
     }
 }

@@ -10,6 +10,7 @@
 
 pub mod admin;
 mod coalescer;
+mod context;
 pub(crate) mod disk_reader;
 mod forward;
 mod lease_payloads;
@@ -19,8 +20,8 @@ pub mod send;
 pub mod settle;
 pub mod wire;
 
-use super::quorum::coordinator::Coordinator;
-use super::repair::Repairer;
+pub(crate) use context::Context;
+
 use admin::active_leases::ActiveLeases;
 use admin::backup::MessageBackup;
 use admin::browse::Browser;
@@ -40,8 +41,6 @@ use admin::shutdown_holds::ShutdownHolds;
 use admin::stats::MessageCounter;
 use admin::subscribe::Subscriptions;
 use admin::workers::WorkerRegistry;
-use disk_reader::DiskReader;
-use forward::Forwarder;
 use pacing::Pacer;
 use receive::Receives;
 use receive::wait::Listeners;
@@ -78,86 +77,42 @@ pub struct Operations {
     pub consumers: Arc<ConsumerRouter>,
     pub last_outcomes: Arc<LastOutcomes>,
     pub link_status: Arc<LinkStatus>,
-    pub(crate) disk_reader: Arc<DiskReader>,
     pub(crate) internal_leases: Arc<InternalLeases>,
     pub(crate) shutdown_holds: Arc<ShutdownHolds>,
 }
 
 impl Operations {
     /// Creates the components in dependency order.
-    pub(super) fn new(coordinator: &Arc<Coordinator>, repairer: &Arc<Repairer>) -> Arc<Self> {
-        let forwarder = Forwarder::new(coordinator);
-        let disk_reader = DiskReader::new(coordinator.replica());
-        let pacer = Pacer::new(coordinator.replica().spawn().clone());
+    pub(super) fn new(ctx: &Context) -> Arc<Self> {
+        let pacer = Pacer::new(ctx.replica.spawn().clone());
+        let sends = Sends::new(ctx, &pacer);
+        let settlements = Settlements::new(ctx);
+        let internal_leases = InternalLeases::new(ctx, &settlements);
 
-        let sends = Sends::new(coordinator, repairer, &forwarder, &pacer);
-        let settlements = Settlements::new(coordinator, repairer);
-        let internal_leases =
-            InternalLeases::new(coordinator, repairer, &forwarder, &disk_reader, &settlements);
-
-        let browser = Browser::new(coordinator, repairer, &forwarder, &disk_reader);
-        let history = HistoryReader::new(coordinator, repairer, &forwarder, &disk_reader);
-        let replica_status = ReplicaStatus::new(coordinator, repairer);
-        let shutdown_holds = ShutdownHolds::new(coordinator, &forwarder);
-        let leases = ActiveLeases::new(coordinator);
+        let browser = Browser::new(ctx);
+        let history = HistoryReader::new(ctx);
+        let replica_status = ReplicaStatus::new(ctx);
+        let shutdown_holds = ShutdownHolds::new(ctx);
+        let leases = ActiveLeases::new(ctx);
 
         Arc::new(Self {
-            receives: Receives::new(
-                coordinator,
-                repairer,
-                &forwarder,
-                &disk_reader,
-                &settlements,
-                &internal_leases,
-            ),
-            listeners: Listeners::new(coordinator, &forwarder),
-            searcher: Searcher::new(coordinator, repairer, &forwarder, &disk_reader, &history),
-            workers: WorkerRegistry::new(coordinator, &forwarder, &leases),
+            receives: Receives::new(ctx, &settlements, &internal_leases),
+            listeners: Listeners::new(&ctx.coordinator, &ctx.forwarder),
+            searcher: Searcher::new(ctx, &history),
+            workers: WorkerRegistry::new(ctx, &leases),
             leases,
-            purger: Purger::new(coordinator, repairer, &settlements, &browser),
-            redriver: Redriver::new(
-                coordinator,
-                repairer,
-                &forwarder,
-                &settlements,
-                &internal_leases,
-            ),
-            mover: Mover::new(
-                coordinator,
-                repairer,
-                &sends,
-                &settlements,
-                &internal_leases,
-                &shutdown_holds,
-            ),
-            retrier: Retrier::new(coordinator, &settlements, &internal_leases),
-            subscriptions: Subscriptions::new(
-                coordinator,
-                repairer,
-                &forwarder,
-                &disk_reader,
-                &pacer,
-            ),
-            backup: MessageBackup::new(
-                coordinator,
-                repairer,
-                &forwarder,
-                &disk_reader,
-                &sends,
-                &settlements,
-            ),
-            counter: MessageCounter::new(coordinator, &forwarder, &disk_reader),
-            cluster_stats: ClusterStats::new(
-                coordinator,
-                &forwarder,
-                &disk_reader,
-                &replica_status,
-            ),
-            reporter: NodeReporter::new(coordinator, &forwarder),
-            consumers: ConsumerRouter::new(coordinator, &forwarder),
-            last_outcomes: LastOutcomes::new(coordinator, &forwarder),
-            link_status: LinkStatus::new(coordinator, &forwarder),
-            disk_reader,
+            purger: Purger::new(ctx, &settlements, &browser),
+            redriver: Redriver::new(ctx, &settlements, &internal_leases),
+            mover: Mover::new(ctx, &sends, &settlements, &internal_leases, &shutdown_holds),
+            retrier: Retrier::new(ctx, &settlements, &internal_leases),
+            subscriptions: Subscriptions::new(ctx, &pacer),
+            backup: MessageBackup::new(ctx, &sends, &settlements),
+            counter: MessageCounter::new(ctx),
+            cluster_stats: ClusterStats::new(ctx, &replica_status),
+            reporter: NodeReporter::new(ctx),
+            consumers: ConsumerRouter::new(ctx),
+            last_outcomes: LastOutcomes::new(ctx),
+            link_status: LinkStatus::new(ctx),
             pacer,
             sends,
             settlements,

@@ -17,16 +17,14 @@ mod keyed;
 mod rejected_grants;
 pub mod wait;
 
-use super::PerMessage;
 use super::coalescer::{Coalesce, Coalescer, QueuedRequest, is_small};
-use super::disk_reader::{DiskReader, Payload};
-use super::forward::{Forwarded, Forwarder};
+use super::disk_reader::Payload;
+use super::forward::Forwarded;
 use super::settle::internal_leases::InternalLeases;
 use super::settle::{Round, SettleOutcome, Settlements};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
+use super::{Context, PerMessage};
+use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
-use crate::repair::Repairer;
-use crate::replica::Replica;
 use crate::replica::settings::reader_rules;
 use crate::replica::stream_cell::{Side, StreamCell};
 use batch::{DecryptedBatch, DecryptedMessage, PickedBatch};
@@ -61,11 +59,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_m
 
 /// Leases messages to consumers.
 pub struct Receives {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
-    forwarder: Arc<Forwarder>,
-    disk_reader: Arc<DiskReader>,
+    ctx: Context,
     settlements: Arc<Settlements>,
     internal_leases: Arc<InternalLeases>,
     coalescer: Arc<Coalescer<CoalescedReceive>>,
@@ -73,22 +67,15 @@ pub struct Receives {
 
 impl Receives {
     pub(super) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
-        forwarder: &Arc<Forwarder>,
-        disk_reader: &Arc<DiskReader>,
+        ctx: &Context,
         settlements: &Arc<Settlements>,
         internal_leases: &Arc<InternalLeases>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            forwarder: forwarder.clone(),
-            disk_reader: disk_reader.clone(),
+            ctx: ctx.clone(),
             settlements: settlements.clone(),
             internal_leases: internal_leases.clone(),
-            coalescer: Coalescer::new(coordinator.replica().spawn().clone()),
+            coalescer: Coalescer::new(ctx.replica.spawn().clone()),
         })
     }
 
@@ -145,8 +132,8 @@ impl Receives {
         options: &ReceiveOptions,
         acks: &mut CarriedAcks,
     ) -> Result<LeasedBatch, ReceiveError> {
-        let mut retry = self.coordinator.layout_retry();
-        let mut stream = self.coordinator.with_current_view(stream);
+        let mut retry = self.ctx.coordinator.layout_retry();
+        let mut stream = self.ctx.coordinator.with_current_view(stream);
         loop {
             let error = match self.route_in_view(&stream, options, acks).await {
                 Err(error) if error.may_be_layout_error() => error,
@@ -163,8 +150,8 @@ impl Receives {
         options: &ReceiveOptions,
         acks: &mut CarriedAcks,
     ) -> Result<LeasedBatch, ReceiveError> {
-        self.coordinator.preload(stream).await;
-        if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) {
+        self.ctx.coordinator.preload(stream).await;
+        if let Route::Remote(nodes) = self.ctx.coordinator.route_to_dispatcher(stream) {
             match self.forward_receive(nodes, stream, options, acks).await {
                 Forwarded::RunLocally => {}
                 forwarded => return final_result(forwarded).unwrap_or(Err(ReceiveError::NoQuorum)),
@@ -174,8 +161,8 @@ impl Receives {
         let received = self.dispatch(stream, options, requester, acks).await;
         // If the receive found that the local replica is corrupt, forward it to another replica.
         if received.is_err()
-            && !self.replica.is_healthy(stream.generation)
-            && let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
+            && !self.ctx.replica.is_healthy(stream.generation)
+            && let Route::Remote(nodes) = self.ctx.coordinator.route_to_dispatcher(stream)
         {
             let forwarded = self.forward_receive(nodes, stream, options, acks).await;
             return final_result(forwarded).unwrap_or(received);
@@ -187,8 +174,8 @@ impl Receives {
     /// with the same idempotency key share part of the id.
     fn requester_id(&self, options: &ReceiveOptions) -> RequesterId {
         match options.requester {
-            Some(request) => request.new_attempt(self.coordinator.rng()),
-            None => RequesterId::random(self.coordinator.rng()),
+            Some(request) => request.new_attempt(self.ctx.coordinator.rng()),
+            None => RequesterId::random(self.ctx.coordinator.rng()),
         }
     }
 
@@ -220,7 +207,7 @@ impl Receives {
         acks.record(outcomes);
         let batch = received?;
         let has_ordered_messages = || {
-            let rules = reader_rules(self.replica.catalog(), stream.generation, options.reader);
+            let rules = reader_rules(self.ctx.replica.catalog(), stream.generation, options.reader);
             rules.is_ordered() && batch.deliveries.iter().any(|it| it.header.group.is_some())
         };
         if is_in_doubt && has_ordered_messages() && rule_on(Rule::AcksPrecedeTheNextLease) {
@@ -239,8 +226,8 @@ impl Receives {
         options: &ReceiveOptions,
         requester: RequesterId,
     ) -> Result<LeasedBatch, ReceiveError> {
-        let started_ms = self.coordinator.clock().boottime_ms();
-        let replica = &self.replica;
+        let started_ms = self.ctx.coordinator.clock().boottime_ms();
+        let replica = &self.ctx.replica;
         replica.check_member().map_err(ReceiveError::Rejected)?;
         let cell = replica.cell(stream.generation).await.map_err(ReceiveError::Rejected)?;
         let keyed = options.requester.filter(|_| rule_on(Rule::KeyedReceivesAreSerialized));
@@ -277,7 +264,7 @@ impl Receives {
         let mut is_confirmed = false;
         let mut was_interrupted = false;
         let mut lost_attempts = 0;
-        let mut retry = self.coordinator.layout_retry();
+        let mut retry = self.ctx.coordinator.layout_retry();
         if options.max == 0 {
             // Delivery is paused, so skip the search.
             let resumed = Box::pin(self.resume_receive(cell, stream, options, attempt)).await?;
@@ -287,9 +274,9 @@ impl Receives {
             if stream.deadline.remaining().is_zero() {
                 return Err(ReceiveError::NoQuorum);
             }
-            let current = self.coordinator.with_current_view(stream);
+            let current = self.ctx.coordinator.with_current_view(stream);
             let stream = &*current;
-            if !stream.view.contains(self.replica.node()) {
+            if !stream.view.contains(self.ctx.replica.node()) {
                 return Err(ReceiveError::Rejected(ReplicaError::NotMember));
             }
             let resume = || Box::pin(self.resume_receive(cell, stream, options, attempt));
@@ -316,7 +303,7 @@ impl Receives {
                     return Err(ReceiveError::Contended);
                 }
                 let delay_max = BACKOFF.after(lost_attempts).next_without_jitter();
-                tokio::time::sleep(self.coordinator.rng().duration_below(delay_max)).await;
+                tokio::time::sleep(self.ctx.coordinator.rng().duration_below(delay_max)).await;
                 // The competitor may be another attempt of this request [OneAttemptHoldsLeases].
                 if let Some(batch) = resume().await? {
                     return Ok(batch);
@@ -335,7 +322,7 @@ impl Receives {
                     return Ok(self.empty_batch(stream, options));
                 }
                 let sync = Box::pin(
-                    self.repairer.sync_with_quorum(stream, oldest_sync(limit, checked_at)),
+                    self.ctx.repairer.sync_with_quorum(stream, oldest_sync(limit, checked_at)),
                 );
                 tokio::select! {
                     biased;
@@ -368,7 +355,7 @@ impl Receives {
         let reader = options.reader;
         let side = options.side();
         let try_pick = |may_dead_letter: bool| {
-            self.replica.decide(cell, reader, |state, now_ms| {
+            self.ctx.replica.decide(cell, reader, |state, now_ms| {
                 if may_dead_letter && state.has_deferred_dead_letters(reader) {
                     return None;
                 }
@@ -393,10 +380,14 @@ impl Receives {
                 continue;
             };
             if !needs_refill {
-                let replica = self.replica.clone();
+                let replica = self.ctx.replica.clone();
                 return Ok(PickedBatch { cell: cell.clone(), replica, reader, side, messages });
             }
-            self.disk_reader.refill(cell, stream, reader).await.map_err(ReceiveError::Rejected)?;
+            self.ctx
+                .disk_reader
+                .refill(cell, stream, reader)
+                .await
+                .map_err(ReceiveError::Rejected)?;
         }
     }
 
@@ -411,11 +402,11 @@ impl Receives {
     ) -> DecryptedBatch {
         let bytes_max = options.bytes_max;
         let count = picked.messages.len();
-        let now_ms = self.replica.service_clock().now_ms();
+        let now_ms = self.ctx.replica.service_clock().now_ms();
         let uncached: Vec<Position> =
             picked.messages.iter().filter(|(_, e)| e.is_none()).map(|(p, _)| *p).collect();
         let (payloads, _permit) =
-            self.disk_reader.read_with_permit(stream, uncached, bytes_max).await;
+            self.ctx.disk_reader.read_with_permit(stream, uncached, bytes_max).await;
         let mut payloads = payloads.into_iter();
         let mut messages = Vec::with_capacity(picked.messages.len());
         let mut bytes = 0;
@@ -430,7 +421,7 @@ impl Receives {
                 Payload::Found(payload) if is_full => rest.push((position, Some(payload))),
                 Payload::Skipped => rest.push((position, None)),
                 Payload::Found(stored)
-                    if self.replica.has_expired(
+                    if self.ctx.replica.has_expired(
                         &picked.cell,
                         options.reader,
                         options.retention_ms,
@@ -447,9 +438,9 @@ impl Receives {
                         bytes += content.memory_size();
                         messages.push(DecryptedMessage { position, content, stored });
                     }
-                    None => self.replica.mark_message_corrupt(&picked.cell, position),
+                    None => self.ctx.replica.mark_message_corrupt(&picked.cell, position),
                 },
-                Payload::Missing => self.replica.mark_message_corrupt(&picked.cell, position),
+                Payload::Missing => self.ctx.replica.mark_message_corrupt(&picked.cell, position),
             }
         }
         // If the last message exceeds the limit, put it back, unless it is the only one.
@@ -464,7 +455,7 @@ impl Receives {
         let unleased = messages.iter().map(|m| (m.position, Some(m.stored.clone()))).collect();
         let picked = PickedBatch {
             cell: picked.cell.clone(),
-            replica: self.replica.clone(),
+            replica: self.ctx.replica.clone(),
             reader: options.reader,
             side: options.side(),
             messages: unleased,
@@ -482,7 +473,7 @@ impl Receives {
         }
         let dots = dead.iter().map(|i| batch.deliveries[*i].lease.position.1).collect();
         let errors =
-            self.disk_reader.read_last_errors(cell, &batch.stream, batch.reader, dots).await;
+            self.ctx.disk_reader.read_last_errors(cell, &batch.stream, batch.reader, dots).await;
         for (i, error) in dead.into_iter().zip(errors) {
             batch.deliveries[i].last_error = error;
         }
@@ -490,7 +481,7 @@ impl Receives {
 
     fn reached_limit(&self, cell: &StreamCell, options: &ReceiveOptions) -> Option<Limit> {
         let reader = options.reader;
-        let now_ms = self.replica.service_clock().now_ms();
+        let now_ms = self.ctx.replica.service_clock().now_ms();
         cell.decide(|state| {
             if state.in_flight(reader) >= options.in_flight_max {
                 Some(Limit::InFlight)

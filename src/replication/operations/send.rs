@@ -20,22 +20,20 @@ mod memory;
 pub mod throttling;
 mod votes;
 
-use super::PerMessage;
 use super::coalescer::{
     Coalesce, Coalescer, EarlyOutcomes, PendingRequests, QueuedRequest, is_small,
 };
-use super::forward::Forwarder;
 use super::pacing::{Pacer, Turn};
-use crate::quorum::coordinator::{Coordinator, QuorumRequest, StreamRef};
+use super::{Context, PerMessage};
+use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::quorum::layout_retry::may_be_layout_error;
 use crate::quorum::peers::CallError;
 use crate::quorum::routing::Route;
-use crate::repair::Repairer;
 use crate::replica::routes::Routes;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::store::{Assignment, IdSource, LocalWrite};
 use crate::replica::stream_cell::StreamCell;
-use crate::replica::{Replica, StoreFailed, settings};
+use crate::replica::{StoreFailed, settings};
 use futures_util::future::{BoxFuture, join_all};
 use ids::SendIdBudget;
 use std::borrow::Cow;
@@ -93,10 +91,7 @@ struct Batch<'a> {
 
 /// Stores new messages on a majority of their replicas.
 pub struct Sends {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
-    forwarder: Arc<Forwarder>,
+    ctx: Context,
     pacer: Arc<Pacer>,
     coalescer: Arc<Coalescer<CoalescedSend>>,
     send_ids: SendIdBudget,
@@ -108,19 +103,11 @@ pub struct Sends {
 }
 
 impl Sends {
-    pub(super) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
-        forwarder: &Arc<Forwarder>,
-        pacer: &Arc<Pacer>,
-    ) -> Arc<Self> {
+    pub(super) fn new(ctx: &Context, pacer: &Arc<Pacer>) -> Arc<Self> {
         Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            forwarder: forwarder.clone(),
+            ctx: ctx.clone(),
             pacer: pacer.clone(),
-            coalescer: Coalescer::new(coordinator.replica().spawn().clone()),
+            coalescer: Coalescer::new(ctx.replica.spawn().clone()),
             send_ids: SendIdBudget::default(),
             fan_out_lock: Mutex::default(),
             owner_locks: HolderLocks::default(),
@@ -142,7 +129,7 @@ impl Sends {
         let params = SendParams { stream, sender, all_replicas };
         // A retry needs a copy of the messages. Replicas are replaced only at the end of a joint
         // phase, so other sends can do without.
-        if self.coordinator.is_layout_changing(stream) {
+        if self.ctx.coordinator.is_layout_changing(stream) {
             return Box::pin(self.route_across_views(params, messages)).await;
         }
         self.route(params, messages).await
@@ -155,17 +142,17 @@ impl Sends {
         messages: Vec<NewMessage>,
     ) -> Vec<StoreOutcome> {
         let stream = params.stream;
-        self.coordinator.preload(stream).await;
+        self.ctx.coordinator.preload(stream).await;
         let needs_space = |it: &NewMessage| it.ingress().policy().disk == AtLimit::Reject;
-        if messages.iter().any(needs_space) && !self.coordinator.has_space_for(stream) {
+        if messages.iter().any(needs_space) && !self.ctx.coordinator.has_space_for(stream) {
             return messages
                 .iter()
                 .map(|_| StoreOutcome::NotStored(ReplicaError::DiskFull))
                 .collect();
         }
         let route = match messages.iter().any(NewMessage::needs_dispatcher) {
-            true => self.coordinator.route_to_dispatcher(stream),
-            false => self.coordinator.route_to_replica(stream),
+            true => self.ctx.coordinator.route_to_dispatcher(stream),
+            false => self.ctx.coordinator.route_to_replica(stream),
         };
         let Route::Remote(nodes) = route else {
             return self.admit(params, messages).await;
@@ -184,7 +171,7 @@ impl Sends {
         if !self.accepts_send_ids(stream, &messages) {
             return vec![StoreOutcome::NotStored(ReplicaError::TooManyKeys); count];
         }
-        if self.coordinator.has_peer_low_on_memory(stream)
+        if self.ctx.coordinator.has_peer_low_on_memory(stream)
             && self.do_peers_lack_memory(stream, &messages).await
         {
             return vec![StoreOutcome::NotStored(ReplicaError::MemoryLimit); count];
@@ -216,18 +203,18 @@ impl Sends {
         on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
     ) -> Result<Vec<StoreOutcome>, ReplicaError> {
         let Batch { stream, messages, all_replicas, .. } = batch;
-        if !self.coordinator.clock().is_synchronized() {
+        if !self.ctx.coordinator.clock().is_synchronized() {
             Box::pin(self.await_cluster_time(stream)).await?;
         }
 
         for _ in 0..FILTER_ATTEMPTS_MAX {
             // The layout may have changed while the send was queued.
-            let stream = &*self.coordinator.with_current_view(stream);
+            let stream = &*self.ctx.coordinator.with_current_view(stream);
             match self.write_locally(Batch { stream, ..batch }).await {
                 // The subscriptions have changed, so evaluate the filters again.
                 Err(ReplicaError::StaleSubscriptions) => {}
                 Err(ReplicaError::ViewChanged)
-                    if self.coordinator.has_record(stream.generation) => {}
+                    if self.ctx.coordinator.has_record(stream.generation) => {}
                 Err(error) => return Err(error),
                 Ok((mut write, _turn)) => {
                     for (vote, (_, message)) in write.votes.iter_mut().zip(messages) {
@@ -248,13 +235,13 @@ impl Sends {
     /// replica. A message with a wrong timestamp would be stored locally, and its retry would get a
     /// different deduplication window [SendsRequireClusterTime].
     async fn await_cluster_time(&self, stream: &StreamRef) -> Result<(), ReplicaError> {
-        let is_sole_replica = is_quorum(&stream.view, &BTreeSet::from([self.replica.node()]));
+        let is_sole_replica = is_quorum(&stream.view, &BTreeSet::from([self.ctx.replica.node()]));
         if is_sole_replica || !rule_on(Rule::SendsRequireClusterTime) {
             return Ok(());
         }
         for backoff in CLOCK_BACKOFF_MS.map(Duration::from_millis) {
             tokio::time::sleep(backoff.min(stream.deadline.remaining())).await;
-            if self.coordinator.clock().is_synchronized() {
+            if self.ctx.coordinator.clock().is_synchronized() {
                 return Ok(());
             }
         }
@@ -266,7 +253,7 @@ impl Sends {
     fn set_matched_counts_of_duplicates(&self, stream: &StreamRef, outcomes: &mut [StoreOutcome]) {
         for outcome in outcomes {
             if let StoreOutcome::Done { id, is_duplicate: true, matched, .. } = outcome
-                && let Some(cell) = self.replica.loaded_cell(stream.generation)
+                && let Some(cell) = self.ctx.replica.loaded_cell(stream.generation)
             {
                 *matched = cell.decide(|state| state.matched_count(id.dot())).unwrap_or(*matched);
             }
@@ -279,11 +266,11 @@ impl Sends {
         &self,
         stream: &StreamRef,
     ) -> Result<MutexGuard<'_, ()>, ReplicaError> {
-        let owner = settings::owner(self.replica.catalog(), stream.generation);
+        let owner = settings::owner(self.ctx.replica.catalog(), stream.generation);
         let turn = async {
             let _owner_guard = self.owner_locks.get(owner).lock_owned().await;
             let guard = self.fan_out_lock.lock().await;
-            self.replica.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
+            self.ctx.replica.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
             Ok(guard)
         };
         let result = tokio::time::timeout(stream.deadline.remaining(), turn).await;
@@ -291,20 +278,20 @@ impl Sends {
     }
 
     /// Builds the envelopes and submits them to the local replica, without waiting for the disk.
-    /// Leaves out the messages beyond [`Self::part_rows_max`], and those that [`Replica::originate`]
+    /// Leaves out the messages beyond [`Self::part_rows_max`], and those that `Replica::originate`
     /// does. A paced write must keep its turn until it is replicated.
     async fn write_locally(
         &self,
         Batch { stream, messages: entries, reject_new, .. }: Batch<'_>,
     ) -> Result<(LocalWrite, Option<Turn>), ReplicaError> {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let messages: Vec<&NewMessage> = entries.iter().map(|(_, message)| *message).collect();
         let cell = replica.cell(stream.generation).await?;
         let is_topic =
             replica.bounds(stream.generation).is_some_and(|(kind, _)| kind == StreamKind::Topic);
         let is_keyed = messages.iter().any(|message| message.dedup.is_some());
         if is_topic
-            && (is_keyed || self.coordinator.is_layout_changing(stream))
+            && (is_keyed || self.ctx.coordinator.is_layout_changing(stream))
             && !self.confirm_subscriptions(stream, &cell).await
         {
             return Err(ReplicaError::Overloaded);
@@ -334,7 +321,7 @@ impl Sends {
         let bytes = plaintexts.iter().map(|p| p.len() + ROW_BYTES).sum();
         let mac = |((sender, message), plaintext): (&(&Sender, &NewMessage), &Vec<u8>)| {
             if message.dedup.is_none() {
-                return self.coordinator.rng().bytes();
+                return self.ctx.coordinator.rng().bytes();
             }
             let content = message.content.dedup_bytes(plaintext);
             send_mac(&stream.key, content, sender.id, &message.requested_times)
@@ -375,7 +362,7 @@ impl Sends {
         is_routed: bool,
     ) -> IdSource {
         let is_taken = |key| {
-            let now = DedupWindow::new(key, self.coordinator.clock().wall_ms(), 1);
+            let now = DedupWindow::new(key, self.ctx.coordinator.clock().wall_ms(), 1);
             cell.decide(|state| state.is_key_taken(now))
         };
         match message.dedup {
@@ -401,8 +388,8 @@ impl Sends {
         original: Option<Arc<Original>>,
         plaintext: Vec<u8>,
     ) -> Arc<Envelope> {
-        let rng = self.coordinator.rng();
-        let format = Format::for_level(self.replica.store().format().current());
+        let rng = self.ctx.coordinator.rng();
+        let format = Format::for_level(self.ctx.replica.store().format().current());
         Arc::new(encrypt_envelope(
             format,
             &stream.key,
@@ -427,7 +414,7 @@ impl Sends {
             return Box::pin(self.replicate_keyed(stream, write, all_replicas, on_early)).await;
         }
         let LocalWrite { op, votes, ticket } = write;
-        let replica = self.replica.clone();
+        let replica = self.ctx.replica.clone();
         let local = votes.clone();
         let local = async move { replica.reply_stored(ticket, local).await };
         let request = Arc::new(Request::Store(op));
@@ -451,13 +438,13 @@ impl Sends {
         let (mut stored, mut is_stale) =
             self.run_round(stream, request.clone(), tallies, local, all_replicas, on_early).await;
         let mut stream = Cow::Borrowed(stream);
-        let mut retry = self.coordinator.layout_retry();
+        let mut retry = self.ctx.coordinator.layout_retry();
         while is_stale && let Some(new_stream) = retry.next_round(&stream).await {
             stream = Cow::Owned(new_stream);
             let op = StoreOp { header: stream.header(), ..op.clone() };
             let tallies = new_tallies(&stream, &op, &votes, false);
             let request = Arc::new(Request::Store(op));
-            let local = self.coordinator.local_vote(request.clone());
+            let local = self.ctx.coordinator.local_vote(request.clone());
             let round = self.run_round(&stream, request, tallies, local, all_replicas, on_early);
             let (next, is_still_stale) = Box::pin(round).await;
             is_stale = is_still_stale;
@@ -486,11 +473,11 @@ impl Sends {
         let mut max_unallocated = 0;
         let is_unallocated = |number| {
             rule_on(Rule::IgnoreUnallocatedSequences)
-                && number > self.replica.last_sequence(stream.generation)
+                && number > self.ctx.replica.last_sequence(stream.generation)
         };
         let decided = Notify::new();
         let call = QuorumRequest { needs_all: all_replicas, ..QuorumRequest::new(request) };
-        let counting = self.coordinator.broadcast(stream, call, local, |node, response| {
+        let counting = self.ctx.coordinator.broadcast(stream, call, local, |node, response| {
             for (i, tally) in tallies.iter_mut().enumerate() {
                 match &response {
                     Ok(Response::Stored(votes)) => match votes.get(i) {
@@ -530,7 +517,7 @@ impl Sends {
         let outcomes: Vec<StoreOutcome> = tallies.iter().map(StoreTally::outcome).collect();
         let is_done = outcomes.iter().all(|it| matches!(it, StoreOutcome::Done { .. }));
         if lacks_memory && outcomes.contains(&StoreOutcome::Unknown) {
-            self.replica.pause_sends(stream.generation);
+            self.ctx.replica.pause_sends(stream.generation);
         }
         (outcomes, (is_stale || is_catching_up) && !is_done)
     }
@@ -539,7 +526,7 @@ impl Sends {
         tracing::error!(stream = %stream.generation, max_sequence, "a peer reported message sequence numbers that this node never allocated; skipping them");
         metrics::counter!("tertulia_invariant_violations_total", "kind" => "unallocated_sequence")
             .increment(1);
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let Ok(cell) = replica.cell(stream.generation).await else { return };
         let bytes = ROW_BYTES;
         // If the write fails, the next send detects the problem again.

@@ -4,13 +4,12 @@ pub(crate) mod internal_leases;
 mod votes;
 pub(super) mod withdraw;
 
+use super::Context;
 use super::coalescer::{
     Coalesce, Coalescer, EarlyOutcomes, PendingRequests, QueuedRequest, is_small,
 };
 use super::disk_reader::reason_associated_data;
-use crate::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, QuorumRequest, StreamRef};
-use crate::repair::Repairer;
-use crate::replica::Replica;
+use crate::quorum::coordinator::{CATCH_UP_DELAY, QuorumRequest, StreamRef};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
@@ -58,20 +57,13 @@ impl Round {
 
 /// Acknowledges, extends, releases and withdraws leases.
 pub struct Settlements {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
+    ctx: Context,
     coalescer: Arc<Coalescer<CoalescedSettlement>>,
 }
 
 impl Settlements {
-    pub(super) fn new(coordinator: &Arc<Coordinator>, repairer: &Arc<Repairer>) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            coalescer: Coalescer::new(coordinator.replica().spawn().clone()),
-        })
+    pub(super) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone(), coalescer: Coalescer::new(ctx.replica.spawn().clone()) })
     }
 
     /// Settles, extends or releases leases. `is_late` means that the leases have expired from the
@@ -98,7 +90,7 @@ impl Settlements {
         is_late: bool,
         reasons: Reasons,
     ) -> Vec<SettleOutcome> {
-        let current = self.coordinator.with_current_view(stream);
+        let current = self.ctx.coordinator.with_current_view(stream);
         let stream = &*current;
         if items.iter().any(|it| !matches!(it.action, SettleAction::Ack | SettleAction::Remove)) {
             return self.settle_once(stream, reader, items, is_late, reasons).await;
@@ -106,7 +98,7 @@ impl Settlements {
         let acks = SmallVec::<[_; 1]>::from_slice(&items);
         let outcomes = self.settle_once(stream, reader, items, is_late, reasons).await;
         // A round fails as soon as a call is refused, which is before the failure detector notices.
-        if !outcomes.contains(&SettleOutcome::Unknown) || !self.coordinator.is_replica(stream) {
+        if !outcomes.contains(&SettleOutcome::Unknown) || !self.ctx.coordinator.is_replica(stream) {
             return outcomes;
         }
         Box::pin(self.retry_after_catch_up(stream, reader, &acks, is_late, outcomes)).await
@@ -123,7 +115,7 @@ impl Settlements {
         is_late: bool,
         mut outcomes: Vec<SettleOutcome>,
     ) -> Vec<SettleOutcome> {
-        let catch_up = self.repairer.sync_with_quorum(stream, Instant::now());
+        let catch_up = self.ctx.repairer.sync_with_quorum(stream, Instant::now());
         if timeout(stream.deadline.remaining().min(CATCH_UP_DELAY), catch_up).await != Ok(true) {
             return outcomes;
         }
@@ -232,7 +224,7 @@ impl Settlements {
     ) {
         let Request::Settle(op) = &*first.request else { return };
         let mut indexes: Vec<usize> = (0..tallies.len()).collect();
-        let mut retry = self.coordinator.layout_retry();
+        let mut retry = self.ctx.coordinator.layout_retry();
         let mut stream = Cow::Borrowed(stream);
         loop {
             let voted = indexes.into_iter().zip(tallies);
@@ -264,8 +256,9 @@ impl Settlements {
     ) {
         let view = &stream.view;
         let is_final = |it: &SettleTally| it.is_round_over(view) && !it.needs_retry(view);
-        let local = self.coordinator.local_vote(request.request.clone());
-        self.coordinator
+        let local = self.ctx.coordinator.local_vote(request.request.clone());
+        self.ctx
+            .coordinator
             .broadcast(stream, request, local, |node, response| {
                 for (i, tally) in tallies.iter_mut().enumerate() {
                     tally.record(node, &response, i);
@@ -289,12 +282,12 @@ impl Settlements {
     ) -> Bytes {
         let key = &stream.key;
         let aad = reason_associated_data(stream, reader);
-        encrypt_reason(key, &dot, &aad, reason.0.as_bytes(), self.coordinator.rng()).into()
+        encrypt_reason(key, &dot, &aad, reason.0.as_bytes(), self.ctx.coordinator.rng()).into()
     }
 
     /// Returns the clock on which holders time their leases.
     pub(super) fn clock(&self) -> &ClusterClock {
-        self.coordinator.clock()
+        self.ctx.coordinator.clock()
     }
 }
 
@@ -340,7 +333,7 @@ impl Coalesce for CoalescedSettlement {
             let Some((first, _)) = batch.first() else { return };
             let settlements = first.settlements.clone();
             let reader = first.reader;
-            let stream = settlements.coordinator.with_current_view(&first.stream).into_owned();
+            let stream = settlements.ctx.coordinator.with_current_view(&first.stream).into_owned();
             let mut items = Vec::new();
             let mut reasons = Reasons::new();
             let mut pending = PendingRequests::new(batch.into_iter().map(|(settlement, reply)| {

@@ -2,9 +2,9 @@
 //! [ForceReleaseRequiresMajority], and so that a queue or subscription does not expire while it has
 //! any [LeasesBlockIdleExpiry].
 
-use crate::quorum::coordinator::{Coordinator, QuorumRequest, StreamRef};
+use crate::operations::Context;
+use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::quorum::layout_retry::may_be_layout_error;
-use crate::replica::Replica;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,13 +22,12 @@ use tokio::sync::Notify;
 
 /// Looks up the leases that consumers hold.
 pub struct ActiveLeases {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
+    ctx: Context,
 }
 
 impl ActiveLeases {
-    pub(crate) fn new(coordinator: &Arc<Coordinator>) -> Arc<Self> {
-        Arc::new(Self { coordinator: coordinator.clone(), replica: coordinator.replica().clone() })
+    pub(crate) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone() })
     }
 
     /// Returns whether a reader may have an active lease, or `None` if no majority responds.
@@ -41,7 +40,7 @@ impl ActiveLeases {
             true
         };
         let request = Request::CountLeases(stream.header(), reader);
-        let (tally, _) = self.coordinator.poll(stream, request, accept).await;
+        let (tally, _) = self.ctx.coordinator.poll(stream, request, accept).await;
         tally.has_quorum().then_some(has_leases)
     }
 
@@ -58,8 +57,8 @@ impl ActiveLeases {
         reader: SubscriptionId,
         dot: Dot,
     ) -> Result<Vec<Attempt>, Option<ReplicaError>> {
-        let mut retry = self.coordinator.layout_retry();
-        let mut stream = self.coordinator.with_current_view(stream).into_owned();
+        let mut retry = self.ctx.coordinator.layout_retry();
+        let mut stream = self.ctx.coordinator.with_current_view(stream).into_owned();
         loop {
             let error = match self.active_leases_in_view(&stream, reader, dot).await {
                 Err(Some(error)) if may_be_layout_error(error) => error,
@@ -76,7 +75,8 @@ impl ActiveLeases {
         dot: Dot,
     ) -> Result<Vec<Attempt>, Option<ReplicaError>> {
         if !rule_on(Rule::ForceReleaseRequiresMajority) {
-            let (_, response) = self.replica.active_lease(&stream.header(), reader, dot).await?;
+            let (_, response) =
+                self.ctx.replica.active_lease(&stream.header(), reader, dot).await?;
             return Ok(if let Response::Leases(leases) = response { leases } else { Vec::new() });
         }
 
@@ -85,8 +85,8 @@ impl ActiveLeases {
         let mut reports = LeaseReports::default();
         let mut error = None;
         let majority = Notify::new();
-        let local = self.coordinator.local_vote(request.clone());
-        let query = self.coordinator.broadcast(
+        let local = self.ctx.coordinator.local_vote(request.clone());
+        let query = self.ctx.coordinator.broadcast(
             stream,
             QuorumRequest::new(request),
             local,
@@ -134,7 +134,7 @@ impl ActiveLeases {
         reader: SubscriptionId,
         leases: &[SettleItem],
     ) -> Vec<Option<u64>> {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let Some(cell) = replica.loaded_cell(stream) else { return vec![None; leases.len()] };
         replica.with_state(&cell, |state, now_ms| {
             leases.iter().map(|lease| remaining_ms(state, reader, lease, now_ms)).collect()

@@ -4,14 +4,13 @@
 //! index in the backup, so repeating a request stores nothing twice, however late it is
 //! [BackupsReadSourcesFirst].
 
-use crate::operations::disk_reader::{DiskReader, Payload};
-use crate::operations::forward::{Forwarder, calls};
+use crate::operations::Context;
+use crate::operations::disk_reader::Payload;
+use crate::operations::forward::calls;
 use crate::operations::send::{Sender, Sends, StoreOutcome};
 use crate::operations::settle::{SettleOutcome, Settlements};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
-use crate::repair::Repairer;
-use crate::replica::Replica;
 use crate::replica::settings::{purges, reader_rules};
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeMap;
@@ -70,33 +69,18 @@ struct Pending {
 
 /// Exports and restores messages.
 pub struct MessageBackup {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
-    forwarder: Arc<Forwarder>,
-    disk_reader: Arc<DiskReader>,
+    ctx: Context,
     sends: Arc<Sends>,
     settlements: Arc<Settlements>,
 }
 
 impl MessageBackup {
     pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
-        forwarder: &Arc<Forwarder>,
-        disk_reader: &Arc<DiskReader>,
+        ctx: &Context,
         sends: &Arc<Sends>,
         settlements: &Arc<Settlements>,
     ) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            forwarder: forwarder.clone(),
-            disk_reader: disk_reader.clone(),
-            sends: sends.clone(),
-            settlements: settlements.clone(),
-        })
+        Arc::new(Self { ctx: ctx.clone(), sends: sends.clone(), settlements: settlements.clone() })
     }
 
     /// Returns a page of a stream's unsettled messages, each once with all its readers. Every
@@ -114,7 +98,7 @@ impl MessageBackup {
         options: ExportOptions,
     ) -> Result<ExportPage, ReplicaError> {
         let attempt = |stream| async move { self.export_in_view(&stream, options).await };
-        self.coordinator.follow_layout(stream, attempt).await
+        self.ctx.coordinator.follow_layout(stream, attempt).await
     }
 
     async fn export_in_view(
@@ -122,10 +106,11 @@ impl MessageBackup {
         stream: &StreamRef,
         options: ExportOptions,
     ) -> Result<ExportPage, ReplicaError> {
-        self.coordinator.preload(stream).await;
+        self.ctx.coordinator.preload(stream).await;
         let call = || calls::export(stream, options);
-        if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
-            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        if let Route::Remote(nodes) = self.ctx.coordinator.route_to_dispatcher(stream)
+            && let Some(result) =
+                self.ctx.forwarder.forward(nodes, stream, call).await.into_result()
         {
             return result;
         }
@@ -137,16 +122,16 @@ impl MessageBackup {
         stream: &StreamRef,
         options: ExportOptions,
     ) -> Result<ExportPage, ReplicaError> {
-        if !self.coordinator.is_replica(stream) {
+        if !self.ctx.coordinator.is_replica(stream) {
             return Err(ReplicaError::NotMember);
         }
-        let cell = self.replica.cell(stream.generation).await?;
-        if !self.repairer.sync_with_quorum(stream, Instant::now()).await {
+        let cell = self.ctx.replica.cell(stream.generation).await?;
+        if !self.ctx.repairer.sync_with_quorum(stream, Instant::now()).await {
             return Err(ReplicaError::Behind);
         }
 
         // A topic stores each message once for all readers, under `SubscriptionId::QUEUE`.
-        let scan = self.disk_reader.scan_positions(
+        let scan = self.ctx.disk_reader.scan_positions(
             stream,
             SubscriptionId::QUEUE,
             options.after,
@@ -156,11 +141,11 @@ impl MessageBackup {
 
         // The end of a backoff depends on the current settings, which a decision applies.
         for reader in cell.decide(|state| state.readers()) {
-            self.replica.decide(&cell, reader, |_, _| ());
+            self.ctx.replica.decide(&cell, reader, |_, _| ());
         }
 
-        let wall_ms = self.coordinator.clock().wall_ms();
-        let pending = self.replica.with_state(&cell, |state, now_ms| {
+        let wall_ms = self.ctx.coordinator.clock().wall_ms();
+        let pending = self.ctx.replica.with_state(&cell, |state, now_ms| {
             let readers = state.readers();
             let mut pending = Vec::<Pending>::new();
             let mut bytes = 0;
@@ -191,7 +176,7 @@ impl MessageBackup {
         let mut items = self.decrypt_exported(stream, &cell, pending).await?;
         self.add_exported_errors(stream, &cell, &mut items).await;
         // The scan of a corrupt replica skips the messages that it has lost [CorruptIsNotAbsent].
-        self.replica.check_healthy(stream.generation)?;
+        self.ctx.replica.check_healthy(stream.generation)?;
         Ok(ExportPage { items, next })
     }
 
@@ -203,7 +188,7 @@ impl MessageBackup {
     ) -> Result<Vec<ExportedMessage>, ReplicaError> {
         let positions = pending.iter().map(|it| it.position).collect();
         let (payloads, _permit) =
-            self.disk_reader.read_with_permit(stream, positions, usize::MAX).await;
+            self.ctx.disk_reader.read_with_permit(stream, positions, usize::MAX).await;
         if payloads.len() < pending.len() {
             return Err(ReplicaError::Behind);
         }
@@ -220,7 +205,7 @@ impl MessageBackup {
                 continue;
             }
             // The message is corrupt, unless it has just been settled.
-            self.replica.mark_message_corrupt(cell, position);
+            self.ctx.replica.mark_message_corrupt(cell, position);
             has_corrupt |= cell.decide(|state| state.is_corrupt(position));
         }
 
@@ -247,7 +232,7 @@ impl MessageBackup {
 
         for (reader, states) in failed {
             let dots = states.iter().map(|(dot, _)| *dot).collect();
-            let errors = self.disk_reader.read_last_errors(cell, stream, reader, dots).await;
+            let errors = self.ctx.disk_reader.read_last_errors(cell, stream, reader, dots).await;
             for ((_, state), error) in states.into_iter().zip(errors) {
                 state.last_error = error;
             }
@@ -267,7 +252,7 @@ impl MessageBackup {
         messages: &[RestoredMessage],
     ) -> Result<(), ReplicaError> {
         let (Some(first), Some(last)) = (messages.first(), messages.last()) else { return Ok(()) };
-        self.coordinator.preload(stream).await;
+        self.ctx.coordinator.preload(stream).await;
 
         // Dead letters from different sources have different origins. Close the gaps that this
         // leaves in each, or the context would grow with every message [ContextsAreCompacted].
@@ -322,8 +307,8 @@ impl MessageBackup {
             priority: content.priority,
             // Replicas accept a timestamp in the future only from a copy
             // [FutureTimestampsAreRejected].
-            hop: u8::from(position.0.wall_ms > self.coordinator.clock().wall_ms()),
-            purges: purges(self.replica.catalog(), stream.generation),
+            hop: u8::from(position.0.wall_ms > self.ctx.coordinator.clock().wall_ms()),
+            purges: purges(self.ctx.replica.catalog(), stream.generation),
             set_version,
             matched: readers.filter(|it| *it != SubscriptionId::QUEUE).collect(),
             ..Header::new(*position, sender.id, mac)
@@ -337,7 +322,7 @@ impl MessageBackup {
         messages: &[RestoredMessage],
     ) -> Result<(), ReplicaError> {
         let by_reader = states_by_reader(messages);
-        let wall_ms = self.coordinator.clock().wall_ms();
+        let wall_ms = self.ctx.coordinator.clock().wall_ms();
         let batches = by_reader.iter().flat_map(|(reader, states)| {
             states.chunks(SETTLEMENT_BATCH_MAX).map(move |states| (*reader, states))
         });
@@ -345,7 +330,7 @@ impl MessageBackup {
         let mut releases = Vec::new();
         for (reader, states) in batches {
             let max_failures =
-                reader_rules(self.replica.catalog(), stream.generation, reader).max_failures;
+                reader_rules(self.ctx.replica.catalog(), stream.generation, reader).max_failures;
 
             let mut items = Vec::new();
             let mut reasons = Reasons::new();

@@ -1,11 +1,10 @@
 //! Reads messages without leasing them.
 
-use crate::operations::disk_reader::{DiskReader, Payload};
-use crate::operations::forward::{Forwarder, calls};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::operations::Context;
+use crate::operations::disk_reader::Payload;
+use crate::operations::forward::calls;
+use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
-use crate::repair::Repairer;
-use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,27 +130,12 @@ impl MessageStatus {
 
 /// Lists and finds messages.
 pub struct Browser {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
-    forwarder: Arc<Forwarder>,
-    disk_reader: Arc<DiskReader>,
+    ctx: Context,
 }
 
 impl Browser {
-    pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
-        forwarder: &Arc<Forwarder>,
-        disk_reader: &Arc<DiskReader>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            forwarder: forwarder.clone(),
-            disk_reader: disk_reader.clone(),
-        })
+    pub(crate) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone() })
     }
 
     /// Returns the positions of the given messages, omitting those unknown to this replica.
@@ -164,7 +148,7 @@ impl Browser {
         stream: &StreamRef,
         ids: &[MessageId],
     ) -> Result<Vec<Position>, ReplicaError> {
-        let cell = self.replica.cell(stream.generation).await?;
+        let cell = self.ctx.replica.cell(stream.generation).await?;
         Ok(cell.decide(|state| ids.iter().filter_map(|id| state.position_of(*id)).collect()))
     }
 
@@ -186,7 +170,7 @@ impl Browser {
         let attempt = |stream| async move {
             self.browse_in_view(&stream, reader, options, retention_ms).await
         };
-        self.coordinator.follow_layout(stream, attempt).await
+        self.ctx.coordinator.follow_layout(stream, attempt).await
     }
 
     async fn browse_in_view(
@@ -196,25 +180,26 @@ impl Browser {
         options: BrowseOptions,
         retention_ms: u64,
     ) -> Result<BrowsePage, ReplicaError> {
-        self.coordinator.preload(stream).await;
+        self.ctx.coordinator.preload(stream).await;
         let call = || calls::browse(stream, reader, options, retention_ms);
-        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
-            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        if let Route::Remote(nodes) = self.ctx.coordinator.route_to_replica(stream)
+            && let Some(result) =
+                self.ctx.forwarder.forward(nodes, stream, call).await.into_result()
         {
             return result;
         }
 
-        let cell = self.replica.cell(stream.generation).await?;
+        let cell = self.ctx.replica.cell(stream.generation).await?;
         // The first attempt may find corrupt messages, which the second attempt fetches from the
         // other replicas.
         for _ in 0..2 {
-            if !self.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await {
+            if !self.ctx.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await {
                 return Err(ReplicaError::Behind);
             }
             match self.read_page(stream, &cell, reader, options, retention_ms).await {
                 Err(ReplicaError::Behind) => {}
                 // A former replica may have deleted its messages during the read.
-                page => return self.replica.check_replica(stream.generation).and(page),
+                page => return self.ctx.replica.check_replica(stream.generation).and(page),
             }
         }
         Err(ReplicaError::Behind)
@@ -232,6 +217,7 @@ impl Browser {
     ) -> Result<BrowsePage, ReplicaError> {
         let is_unfiltered = !options.only_dead_letters;
         if !self
+            .ctx
             .replica
             .decide(cell, reader, |state, _| is_unfiltered || state.may_have_dead_letters(reader))
         {
@@ -259,8 +245,11 @@ impl Browser {
         let mut is_end = false;
         let mut waited = Duration::ZERO;
         for _ in 0..SCANS_MAX {
-            let (mut positions, next) =
-                self.disk_reader.scan_positions(stream, reader, after, POSITIONS_PER_SCAN).await?;
+            let (mut positions, next) = self
+                .ctx
+                .disk_reader
+                .scan_positions(stream, reader, after, POSITIONS_PER_SCAN)
+                .await?;
             is_end = next.is_none();
             after = positions.last().copied().or(after);
             cell.decide(|state| {
@@ -271,7 +260,7 @@ impl Browser {
             let peers = self.peer_lease_states(stream, reader, &positions).await?;
             waited += started_at.elapsed();
 
-            let now_ms = self.replica.service_clock().now_ms();
+            let now_ms = self.ctx.replica.service_clock().now_ms();
             let statuses = read_statuses(cell, reader, &positions, &peers, now_ms);
             found.extend(statuses.into_iter().filter(|status| status.matches(options.state)));
             if is_end || found.len() > options.limit || waited > PEER_WAIT_MAX {
@@ -298,8 +287,8 @@ impl Browser {
         if stream.view.replicas().len() == 1 || !rule_on(Rule::ReadsMergeLeaseStates) {
             return Ok(Vec::new());
         }
-        let mut states = self.repairer.read_lease_states(stream, reader, positions).await?;
-        states.remove(&self.replica.node());
+        let mut states = self.ctx.repairer.read_lease_states(stream, reader, positions).await?;
+        states.remove(&self.ctx.replica.node());
         Ok(states.into_values().collect())
     }
 
@@ -314,16 +303,16 @@ impl Browser {
     ) -> Result<BrowsePage, ReplicaError> {
         let positions: Vec<Position> = found.iter().map(|status| status.position).collect();
         let (payloads, _permit) =
-            self.disk_reader.read_with_permit(stream, positions, options.bytes_max).await;
+            self.ctx.disk_reader.read_with_permit(stream, positions, options.bytes_max).await;
         if payloads.is_empty() && !found.is_empty() {
             // The first read failed. Return an error, because an empty page without a cursor would
             // look like the end of the queue.
-            self.replica.check_healthy(stream.generation)?;
+            self.ctx.replica.check_healthy(stream.generation)?;
             return Err(ReplicaError::Stopping);
         }
 
         let mut payloads = payloads.into_iter();
-        let now_ms = self.replica.service_clock().now_ms();
+        let now_ms = self.ctx.replica.service_clock().now_ms();
         let mut page = BrowsePage { items: Vec::new(), next };
         let mut last = options.after;
         let mut has_corrupt = false;
@@ -346,7 +335,7 @@ impl Browser {
                     cell.decide(|state| state.expires_at_ms(reader, &stored, retention_ms));
                 page.items.push(status.into_snapshot(&stored, content, now_ms, expires_at_ms));
             } else {
-                self.replica.mark_message_corrupt(cell, position);
+                self.ctx.replica.mark_message_corrupt(cell, position);
                 has_corrupt |= cell.decide(|state| state.is_corrupt(position));
             }
             last = Some(position);
@@ -377,7 +366,7 @@ impl Browser {
     ) -> Result<Option<MessageSnapshot>, ReplicaError> {
         let attempt =
             |stream| async move { self.find_in_view(&stream, reader, id, retention_ms).await };
-        self.coordinator.follow_layout(stream, attempt).await
+        self.ctx.coordinator.follow_layout(stream, attempt).await
     }
 
     async fn find_in_view(
@@ -387,15 +376,16 @@ impl Browser {
         id: MessageId,
         retention_ms: u64,
     ) -> Result<Option<MessageSnapshot>, ReplicaError> {
-        self.coordinator.preload(stream).await;
+        self.ctx.coordinator.preload(stream).await;
         let call = || calls::find(stream, reader, id, retention_ms);
-        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
-            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        if let Route::Remote(nodes) = self.ctx.coordinator.route_to_replica(stream)
+            && let Some(result) =
+                self.ctx.forwarder.forward(nodes, stream, call).await.into_result()
         {
             return result;
         }
 
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let cell = replica.cell(stream.generation).await?;
         let Some(position) = self.locate(&cell, stream, reader, id).await? else {
             return Ok(None);
@@ -403,7 +393,7 @@ impl Browser {
 
         let may_lag = stream.view.replicas().len() > 1 && rule_on(Rule::LookupsMergeSettlements);
         let is_current =
-            !may_lag || self.repairer.sync_settlement(stream, reader, position.1).await;
+            !may_lag || self.ctx.repairer.sync_settlement(stream, reader, position.1).await;
         if !replica.decide(&cell, reader, |state, _| state.is_pending(reader, position.1)) {
             return replica.check_replica(stream.generation).map(|()| None);
         }
@@ -424,10 +414,10 @@ impl Browser {
         position: Position,
         retention_ms: u64,
     ) -> Result<Option<MessageSnapshot>, ReplicaError> {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let peers = self.peer_lease_states(stream, reader, &[position]).await?;
         let (mut payloads, permit) =
-            self.disk_reader.read_with_permit(stream, vec![position], 1).await;
+            self.ctx.disk_reader.read_with_permit(stream, vec![position], 1).await;
         let now_ms = replica.service_clock().now_ms();
         let status = read_statuses(cell, reader, &[position], &peers, now_ms).pop();
 
@@ -470,7 +460,7 @@ impl Browser {
         messages: &mut [MessageSnapshot],
     ) {
         let dots = messages.iter().map(|it| it.position.1).collect();
-        let errors = self.disk_reader.read_last_errors(cell, stream, reader, dots).await;
+        let errors = self.ctx.disk_reader.read_last_errors(cell, stream, reader, dots).await;
         for (message, error) in messages.iter_mut().zip(errors) {
             message.last_error = error;
         }
@@ -487,14 +477,14 @@ impl Browser {
     ) -> Result<Option<Position>, ReplicaError> {
         let started_at = tokio::time::Instant::now();
         let position = || {
-            self.replica.decide(cell, reader, |state, _| {
+            self.ctx.replica.decide(cell, reader, |state, _| {
                 state.position_of(id).filter(|position| state.is_pending(reader, position.1))
             })
         };
         if let Some(position) = position() {
             return Ok(Some(position));
         }
-        if !self.repairer.sync_with_quorum(stream, started_at).await {
+        if !self.ctx.repairer.sync_with_quorum(stream, started_at).await {
             return Err(ReplicaError::Overloaded);
         }
         Ok(position())
@@ -513,7 +503,7 @@ impl Browser {
     ) -> Result<Option<Position>, ReplicaError> {
         let attempt =
             |stream| async move { self.locate_anywhere_in_view(&stream, reader, id).await };
-        self.coordinator.follow_layout(stream, attempt).await
+        self.ctx.coordinator.follow_layout(stream, attempt).await
     }
 
     async fn locate_anywhere_in_view(
@@ -522,8 +512,8 @@ impl Browser {
         reader: SubscriptionId,
         id: MessageId,
     ) -> Result<Option<Position>, ReplicaError> {
-        if self.coordinator.is_replica(stream) {
-            let cell = self.replica.cell(stream.generation).await?;
+        if self.ctx.coordinator.is_replica(stream) {
+            let cell = self.ctx.replica.cell(stream.generation).await?;
             return self.locate(&cell, stream, reader, id).await;
         }
         match self.find_in_view(stream, reader, id, u64::MAX).await {

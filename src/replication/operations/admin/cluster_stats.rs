@@ -6,10 +6,10 @@
 
 use super::replica_status::{ReplicaStatus, SyncState};
 use super::stats::Kept;
-use crate::operations::disk_reader::{DiskReader, OLDEST_SCAN_TIMEOUT};
-use crate::operations::forward::{Forwarder, calls};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
-use crate::replica::Replica;
+use crate::operations::Context;
+use crate::operations::disk_reader::OLDEST_SCAN_TIMEOUT;
+use crate::operations::forward::calls;
+use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -33,26 +33,15 @@ struct StatsCache(Mutex<Option<(Instant, Arc<[ReaderStats]>)>>);
 
 /// Collects the stats of all streams.
 pub struct ClusterStats {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    forwarder: Arc<Forwarder>,
-    disk_reader: Arc<DiskReader>,
+    ctx: Context,
     replica_status: Arc<ReplicaStatus>,
     stats_cache: StatsCache,
 }
 
 impl ClusterStats {
-    pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        forwarder: &Arc<Forwarder>,
-        disk_reader: &Arc<DiskReader>,
-        replica_status: &Arc<ReplicaStatus>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(ctx: &Context, replica_status: &Arc<ReplicaStatus>) -> Arc<Self> {
         Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            forwarder: forwarder.clone(),
-            disk_reader: disk_reader.clone(),
+            ctx: ctx.clone(),
             replica_status: replica_status.clone(),
             stats_cache: StatsCache::default(),
         })
@@ -79,9 +68,9 @@ impl ClusterStats {
 
     fn compute_reader_stats(&self) -> Vec<ReaderStats> {
         let mut readers = Vec::new();
-        for cell in self.replica.loaded_cells() {
+        for cell in self.ctx.replica.loaded_cells() {
             let count = || self.stream_reader_stats(&cell);
-            let stats = self.replica.tasks().isolate_sync(STATS_TASK, cell.generation, count);
+            let stats = self.ctx.replica.tasks().isolate_sync(STATS_TASK, cell.generation, count);
             readers.extend(stats.unwrap_or_default());
         }
         readers.sort_by_key(|stats| Reverse(stats.depth.total()));
@@ -90,13 +79,13 @@ impl ClusterStats {
 
     fn stream_reader_stats(&self, cell: &StreamCell) -> Vec<ReaderStats> {
         let mut readers = Vec::new();
-        let stream = self.coordinator.find_stream(cell.generation);
-        let Some(stream) = stream.filter(|it| self.coordinator.is_replica(it)) else {
+        let stream = self.ctx.coordinator.find_stream(cell.generation);
+        let Some(stream) = stream.filter(|it| self.ctx.coordinator.is_replica(it)) else {
             return readers;
         };
 
         let replicas_behind = self.count_replicas_behind(&stream);
-        let is_dispatcher = self.coordinator.is_dispatcher(&stream);
+        let is_dispatcher = self.ctx.coordinator.is_dispatcher(&stream);
 
         let ids = cell.inspect(|state| state.readers());
         for id in ids.into_iter().filter(|id| *id != SubscriptionId::HISTORY) {
@@ -137,11 +126,11 @@ impl ClusterStats {
     /// Returns the sum of what the loaded topics that this node dispatches keep for replay.
     pub fn dispatched_kept(&self) -> Kept {
         let mut total = Kept::default();
-        for cell in self.replica.loaded_cells() {
+        for cell in self.ctx.replica.loaded_cells() {
             let kept = cell.inspect(|state| Kept::of(state));
             if kept.messages > 0
-                && let Some(stream) = self.coordinator.find_stream(cell.generation)
-                && self.coordinator.is_dispatcher(&stream)
+                && let Some(stream) = self.ctx.coordinator.find_stream(cell.generation)
+                && self.ctx.coordinator.is_dispatcher(&stream)
             {
                 total.messages += kept.messages;
                 total.bytes += kept.bytes;
@@ -155,12 +144,12 @@ impl ClusterStats {
     pub(crate) async fn dispatched_reader_stats(self: &Arc<Self>) -> Vec<ReaderStats> {
         let cluster_stats = self.clone();
         let count = move || dispatched(&cluster_stats.loaded_reader_stats());
-        blocking(&**self.replica.spawn(), count).await
+        blocking(&**self.ctx.replica.spawn(), count).await
     }
 
     /// Finds the oldest message of each loaded reader that has it only on disk.
     async fn scan_all_for_oldest(&self) {
-        for cell in self.replica.loaded_cells() {
+        for cell in self.ctx.replica.loaded_cells() {
             let scan = async {
                 let readers = cell.inspect(|state| {
                     let mut readers = state.readers();
@@ -171,11 +160,13 @@ impl ClusterStats {
                 });
 
                 for reader in readers {
-                    let Some(stream) = self.coordinator.find_stream(cell.generation) else { break };
-                    self.disk_reader.scan_for_oldest(&cell, &stream, reader).await;
+                    let Some(stream) = self.ctx.coordinator.find_stream(cell.generation) else {
+                        break;
+                    };
+                    self.ctx.disk_reader.scan_for_oldest(&cell, &stream, reader).await;
                 }
             };
-            _ = self.replica.tasks().isolate(STATS_TASK, cell.generation, scan).await;
+            _ = self.ctx.replica.tasks().isolate(STATS_TASK, cell.generation, scan).await;
         }
     }
 
@@ -184,15 +175,15 @@ impl ClusterStats {
     #[boxed]
     pub async fn collect(self: &Arc<Self>) -> Vec<(NodeId, Vec<ReaderStats>)> {
         let query = async |node| {
-            Some((node, self.forwarder.call_node(node, calls::cluster_stats()).await?))
+            Some((node, self.ctx.forwarder.call_node(node, calls::cluster_stats()).await?))
         };
-        let mut peers: Vec<NodeId> = self.coordinator.layouts().peers().into_iter().collect();
-        peers.retain(|node| self.coordinator.is_up(*node));
+        let mut peers: Vec<NodeId> = self.ctx.coordinator.layouts().peers().into_iter().collect();
+        peers.retain(|node| self.ctx.coordinator.is_up(*node));
 
         let cluster_stats = self.clone();
         let count = async {
             _ = timeout(OLDEST_SCAN_TIMEOUT, self.scan_all_for_oldest()).await;
-            blocking(&**self.replica.spawn(), move || cluster_stats.loaded_reader_stats()).await
+            blocking(&**self.ctx.replica.spawn(), move || cluster_stats.loaded_reader_stats()).await
         };
         let (local, remote) = tokio::join!(count, join_all(peers.into_iter().map(query)));
 
@@ -208,7 +199,7 @@ impl ClusterStats {
             stats.replicas_behind = stats.replicas_behind.max(seen_here);
         }
 
-        remote.push((self.replica.node(), dispatched(&local)));
+        remote.push((self.ctx.replica.node(), dispatched(&local)));
         remote
     }
 }

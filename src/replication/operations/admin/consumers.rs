@@ -1,8 +1,7 @@
 //! Routes the cancellation of a push consumer to the node that runs it.
 
-use crate::operations::forward::{Forwarder, calls};
-use crate::quorum::coordinator::Coordinator;
-use crate::replica::Replica;
+use crate::operations::Context;
+use crate::operations::forward::calls;
 use std::sync::{Arc, OnceLock};
 use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, UserId};
@@ -14,20 +13,13 @@ pub type ConsumerCanceller = Box<dyn Fn(u64, UserId, Option<&NameLimits>) -> boo
 
 /// Cancels push consumers on any node.
 pub struct ConsumerRouter {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    forwarder: Arc<Forwarder>,
+    ctx: Context,
     consumer_canceller: OnceLock<ConsumerCanceller>,
 }
 
 impl ConsumerRouter {
-    pub(crate) fn new(coordinator: &Arc<Coordinator>, forwarder: &Arc<Forwarder>) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            forwarder: forwarder.clone(),
-            consumer_canceller: OnceLock::new(),
-        })
+    pub(crate) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone(), consumer_canceller: OnceLock::new() })
     }
 
     /// Sets the function that cancels this node's consumers. Only the first call has an effect.
@@ -54,15 +46,18 @@ impl ConsumerRouter {
         user: UserId,
         names: Option<&NameLimits>,
     ) -> Option<bool> {
-        if node == self.replica.node() {
+        if node == self.ctx.replica.node() {
             return Some(self.cancel_local_consumer(number, user, names));
         }
         // The id comes from a client, and a call to an unknown node would keep dialing it forever.
-        let is_known = self.coordinator.layouts().peers().contains(&node)
-            || self.coordinator.deps.members.borrow().contains_key(&node);
+        let is_known = self.ctx.coordinator.layouts().peers().contains(&node)
+            || self.ctx.coordinator.deps.members.borrow().contains_key(&node);
         if !is_known {
             return Some(false);
         }
-        self.forwarder.call_node(node, calls::cancel_consumer(number, user, names.cloned())).await
+        self.ctx
+            .forwarder
+            .call_node(node, calls::cancel_consumer(number, user, names.cloned()))
+            .await
     }
 }

@@ -1,11 +1,9 @@
 //! Reads the first delivery and the last error of messages from a majority. Repair copies neither,
 //! so a replica that missed a release never learns its reason [ReadsMergeLeaseStates].
 
-use crate::operations::disk_reader::DiskReader;
-use crate::operations::forward::{Forwarder, calls};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
-use crate::repair::Repairer;
-use crate::replica::Replica;
+use crate::operations::Context;
+use crate::operations::forward::calls;
+use crate::quorum::coordinator::StreamRef;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -77,25 +75,12 @@ impl DeliveryHistory {
 
 /// Reads the [`DeliveryHistory`] of messages. This node need not be a replica.
 pub struct HistoryReader {
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
-    forwarder: Arc<Forwarder>,
-    disk_reader: Arc<DiskReader>,
+    ctx: Context,
 }
 
 impl HistoryReader {
-    pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
-        forwarder: &Arc<Forwarder>,
-        disk_reader: &Arc<DiskReader>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            forwarder: forwarder.clone(),
-            disk_reader: disk_reader.clone(),
-        })
+    pub(crate) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone() })
     }
 
     /// Returns the history of each of up to 1,024 messages, and their lease states on the peers that
@@ -110,8 +95,8 @@ impl HistoryReader {
         reader: SubscriptionId,
         positions: &[Position],
     ) -> Result<(Vec<DeliveryHistory>, Vec<LeaseSnapshot>), ReplicaError> {
-        let local_node = self.replica.node();
-        let mut states = self.repairer.read_lease_states(stream, reader, positions).await?;
+        let local_node = self.ctx.replica.node();
+        let mut states = self.ctx.repairer.read_lease_states(stream, reader, positions).await?;
         states.retain(|node, _| *node == local_node || rule_on(Rule::ReadsMergeLeaseStates));
 
         let mut histories: Vec<DeliveryHistory> =
@@ -134,7 +119,7 @@ impl HistoryReader {
             } else {
                 let call = calls::reasons(stream, reader, dots);
                 // This replica has just responded, so call it even if routing is avoiding it.
-                self.forwarder.call_node(node, call).await.ok_or(ReplicaError::Behind)?
+                self.ctx.forwarder.call_node(node, call).await.ok_or(ReplicaError::Behind)?
             };
 
             for (index, reason) in indexes.into_iter().zip(reasons).filter(|it| it.1.is_some()) {
@@ -155,10 +140,10 @@ impl HistoryReader {
         reader: SubscriptionId,
         dots: Vec<Dot>,
     ) -> Result<Vec<Option<Reason>>, ReplicaError> {
-        let cell = self.replica.cell(stream.generation).await?;
-        let errors = self.disk_reader.read_last_errors(&cell, stream, reader, dots).await;
+        let cell = self.ctx.replica.cell(stream.generation).await?;
+        let errors = self.ctx.disk_reader.read_last_errors(&cell, stream, reader, dots).await;
         // A failed read omits the reasons [CorruptIsNotAbsent].
-        self.replica.check_healthy(stream.generation)?;
+        self.ctx.replica.check_healthy(stream.generation)?;
         Ok(errors.into_iter().map(|error| error?.reason).collect())
     }
 }

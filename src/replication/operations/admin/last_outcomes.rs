@@ -1,8 +1,8 @@
 //! The last outcome of each schedule and webhook. It is kept only in the memory of the node that
 //! ran it, so that a tick or a delivery writes no metadata. Other nodes query it.
 
-use crate::operations::forward::{Forwarder, calls};
-use crate::quorum::coordinator::Coordinator;
+use crate::operations::Context;
+use crate::operations::forward::calls;
 use crate::quorum::routing::Route;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -26,18 +26,13 @@ struct Table {
 
 /// Stores the outcomes on this node, and collects those on others.
 pub struct LastOutcomes {
-    coordinator: Arc<Coordinator>,
-    forwarder: Arc<Forwarder>,
+    ctx: Context,
     table: Mutex<Table>,
 }
 
 impl LastOutcomes {
-    pub(crate) fn new(coordinator: &Arc<Coordinator>, forwarder: &Arc<Forwarder>) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            forwarder: forwarder.clone(),
-            table: Mutex::default(),
-        })
+    pub(crate) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone(), table: Mutex::default() })
     }
 
     /// Sets the outcome of the schedule or webhook in the record with this key.
@@ -55,7 +50,7 @@ impl LastOutcomes {
     }
 
     fn exists(&self, key: &RecordKey, id: Generation) -> bool {
-        let record = self.coordinator.replica().catalog().live(key);
+        let record = self.ctx.coordinator.replica().catalog().live(key);
         record.is_some_and(|record| {
             record.webhook().map_or(record.generation, |hook| hook.revision) == id
         })
@@ -77,14 +72,14 @@ impl LastOutcomes {
     /// so their later outcomes take precedence.
     #[boxed]
     pub async fn collect(&self, stream: Generation, ids: &[Generation]) -> Option<OutcomeMap> {
-        let stream = self.coordinator.find_stream(stream)?;
-        let dispatcher = match self.coordinator.route_to_dispatcher(&stream) {
-            Route::Local => self.coordinator.replica().node(),
+        let stream = self.ctx.coordinator.find_stream(stream)?;
+        let dispatcher = match self.ctx.coordinator.route_to_dispatcher(&stream) {
+            Route::Local => self.ctx.coordinator.replica().node(),
             Route::Remote(nodes) => *nodes.first()?,
         };
 
         let mut others = stream.view.replicas();
-        others.retain(|node| *node != dispatcher && self.coordinator.is_up(*node));
+        others.retain(|node| *node != dispatcher && self.ctx.coordinator.is_up(*node));
         let queries: Vec<_> = others.into_iter().map(|node| self.query(node, ids)).collect();
         let (outcomes, others) = tokio::join!(self.query(dispatcher, ids), join_all(queries));
 
@@ -100,10 +95,10 @@ impl LastOutcomes {
     }
 
     async fn query(&self, node: NodeId, ids: &[Generation]) -> Option<OutcomeMap> {
-        if node == self.coordinator.replica().node() {
+        if node == self.ctx.coordinator.replica().node() {
             return Some(self.local(ids));
         }
-        self.forwarder.call_node(node, calls::last_outcomes(ids.to_vec())).await
+        self.ctx.forwarder.call_node(node, calls::last_outcomes(ids.to_vec())).await
     }
 }
 

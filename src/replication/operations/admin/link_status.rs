@@ -1,7 +1,8 @@
 //! Why links are blocked. Only the dispatcher of their source knows, and other nodes query it.
 
-use crate::operations::forward::{Forwarder, calls};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::operations::Context;
+use crate::operations::forward::calls;
+use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use std::sync::{Arc, OnceLock};
 use tertulia_base::boxed;
@@ -14,18 +15,13 @@ pub type LinkProbe = Box<dyn Fn(Generation) -> Vec<BlockedLink> + Send + Sync>;
 
 /// Reports the blocked links of a stream.
 pub struct LinkStatus {
-    coordinator: Arc<Coordinator>,
-    forwarder: Arc<Forwarder>,
+    ctx: Context,
     link_probe: OnceLock<LinkProbe>,
 }
 
 impl LinkStatus {
-    pub(crate) fn new(coordinator: &Arc<Coordinator>, forwarder: &Arc<Forwarder>) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            forwarder: forwarder.clone(),
-            link_probe: OnceLock::new(),
-        })
+    pub(crate) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone(), link_probe: OnceLock::new() })
     }
 
     /// Sets the source of [`Self::blocked_links`]. Only the first call has an effect.
@@ -36,11 +32,11 @@ impl LinkStatus {
     /// Returns the blocked links of a stream, or none if its dispatcher does not respond.
     #[boxed]
     pub async fn blocked_links(&self, stream: &StreamRef) -> Vec<BlockedLink> {
-        let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) else {
+        let Route::Remote(nodes) = self.ctx.coordinator.route_to_dispatcher(stream) else {
             return self.local_blocked_links(stream.generation);
         };
         let call = calls::blocked_links(stream.generation);
-        self.forwarder.call_node(nodes[0], call).await.unwrap_or_default()
+        self.ctx.forwarder.call_node(nodes[0], call).await.unwrap_or_default()
     }
 
     pub(crate) fn local_blocked_links(&self, stream: Generation) -> Vec<BlockedLink> {

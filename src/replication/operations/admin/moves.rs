@@ -6,12 +6,11 @@
 //! task, so neither a client disconnect nor an orderly stop interrupts them.
 
 use super::shutdown_holds::{Hold, ShutdownHolds};
+use crate::operations::Context;
 use crate::operations::send::{NewMessage, Sender, Sends, StoreOutcome};
 use crate::operations::settle::internal_leases::InternalLeases;
 use crate::operations::settle::{SettleOutcome, Settlements};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
-use crate::repair::Repairer;
-use crate::replica::Replica;
+use crate::quorum::coordinator::StreamRef;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -85,9 +84,7 @@ pub enum RescheduleOutcome {
 
 /// Moves messages to another stream or to another due time.
 pub struct Mover {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
+    ctx: Context,
     sends: Arc<Sends>,
     settlements: Arc<Settlements>,
     internal_leases: Arc<InternalLeases>,
@@ -96,17 +93,14 @@ pub struct Mover {
 
 impl Mover {
     pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
+        ctx: &Context,
         sends: &Arc<Sends>,
         settlements: &Arc<Settlements>,
         internal_leases: &Arc<InternalLeases>,
         shutdown_holds: &Arc<ShutdownHolds>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
+            ctx: ctx.clone(),
             sends: sends.clone(),
             settlements: settlements.clone(),
             internal_leases: internal_leases.clone(),
@@ -132,7 +126,7 @@ impl Mover {
         let mover = self.clone();
         let source = source.clone();
         let count = moves.len();
-        let moving = self.replica.tasks().spawn_to_completion(async move {
+        let moving = self.ctx.replica.tasks().spawn_to_completion(async move {
             let streams = moves.iter().map(|it| &it.target).chain([&source]).collect();
             let hold = mover.shutdown_holds.acquire(streams).await;
             let outcomes = mover.lease_and_move(&source, moves, &hold).await;
@@ -184,9 +178,9 @@ impl Mover {
     ) -> Result<(), ReplicaError> {
         let positions: &Vec<_> = &leases.iter().map(|it| it.position).collect();
         let read = |source| async move {
-            self.repairer.read_lease_states(&source, SubscriptionId::QUEUE, positions).await
+            self.ctx.repairer.read_lease_states(&source, SubscriptionId::QUEUE, positions).await
         };
-        let Ok(states) = self.coordinator.follow_layout(source, read).await else {
+        let Ok(states) = self.ctx.coordinator.follow_layout(source, read).await else {
             self.withdraw_unused(source, leases.to_vec()).await;
             return Err(ReplicaError::Overloaded);
         };
@@ -194,7 +188,7 @@ impl Mover {
         for entry in moves {
             let attempts = states.values().filter_map(|it| it.attempt(entry.position.1));
             if let Some(latest) = attempts.max_by_key(|it| it.dead_letter_state()) {
-                entry.update_deadlines(latest, self.coordinator.clock().wall_ms());
+                entry.update_deadlines(latest, self.ctx.coordinator.clock().wall_ms());
             }
         }
         Ok(())
@@ -227,7 +221,7 @@ impl Mover {
             let is_late = !outcomes.is_empty()
                 && source.deadline.remaining() < RESERVED_TIME
                 && rule_on(Rule::MovesStopBetweenMessages);
-            let is_stopping = self.replica.tasks().is_stopping() || !hold.covers(&entry.target);
+            let is_stopping = self.ctx.replica.tasks().is_stopping() || !hold.covers(&entry.target);
 
             let outcome = match lease.filter(|_| may_move) {
                 Some(_) if is_late || is_stopping => {
@@ -298,7 +292,7 @@ impl Mover {
         let mover = self.clone();
         let stream = stream.clone();
         let reader = SubscriptionId::QUEUE;
-        let rescheduling = self.replica.tasks().spawn_to_completion(async move {
+        let rescheduling = self.ctx.replica.tasks().spawn_to_completion(async move {
             let Some(lease) =
                 mover.internal_leases.lease_for_move(&stream, reader, vec![position]).await?.pop()
             else {

@@ -2,10 +2,9 @@
 //! they cannot tell whether it is safe to stop another node. The same applies to the format levels
 //! that members support, and to the losses that they have recorded.
 
+use crate::operations::Context;
+use crate::operations::forward::calls;
 use crate::operations::forward::policy::REPORT_TIMEOUT;
-use crate::operations::forward::{Forwarder, calls};
-use crate::quorum::coordinator::Coordinator;
-use crate::replica::Replica;
 use crate::replica::losses::LossReport;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,20 +25,13 @@ pub type ReadinessProbe = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// Produces this node's reports, and collects those of other nodes.
 pub struct NodeReporter {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    forwarder: Arc<Forwarder>,
+    ctx: Context,
     readiness_probe: OnceLock<ReadinessProbe>,
 }
 
 impl NodeReporter {
-    pub(crate) fn new(coordinator: &Arc<Coordinator>, forwarder: &Arc<Forwarder>) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            forwarder: forwarder.clone(),
-            readiness_probe: OnceLock::new(),
-        })
+    pub(crate) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone(), readiness_probe: OnceLock::new() })
     }
 
     /// Sets the source of [`NodeReport::is_ready`], which is false until then. Only the first call
@@ -51,16 +43,16 @@ impl NodeReporter {
     /// Loads the replicas that have been unused since startup, because any of them may turn out to
     /// be large. Returns those for which the time was too short.
     async fn load_unused_replicas(&self) -> Vec<Generation> {
-        let mut streams = self.replica.never_loaded();
+        let mut streams = self.ctx.replica.never_loaded();
         streams.retain(|stream| {
-            self.coordinator.find_stream(*stream).is_some_and(|stream| {
-                stream.view.replicas().len() > 1 && self.coordinator.is_replica(&stream)
+            self.ctx.coordinator.find_stream(*stream).is_some_and(|stream| {
+                stream.view.replicas().len() > 1 && self.ctx.coordinator.is_replica(&stream)
             })
         });
 
         let load = async {
             while let Some(stream) = streams.last().copied() {
-                _ = self.replica.cell(stream).await;
+                _ = self.ctx.replica.cell(stream).await;
                 streams.pop();
             }
         };
@@ -70,18 +62,18 @@ impl NodeReporter {
 
     pub(crate) async fn local_report(&self) -> NodeReport {
         let unloaded = self.load_unused_replicas().await;
-        let active = self.coordinator.layouts().current();
-        let mut streams = self.replica.corruption().streams();
+        let active = self.ctx.coordinator.layouts().current();
+        let mut streams = self.ctx.replica.corruption().streams();
         streams.extend(unloaded);
-        streams.extend(self.replica.unfinished_loads());
+        streams.extend(self.ctx.replica.unfinished_loads());
 
         NodeReport {
             is_ready: self.readiness_probe.get().is_some_and(|probe| probe()),
             voting_view: active.voting_view,
             is_change_cleanup_done: active.is_change_cleanup_done,
             is_rejoin_cleanup_done: active.is_rejoin_cleanup_done,
-            is_disk_full: self.replica.store().is_full(),
-            issues: self.coordinator.peers().health().local_issues(),
+            is_disk_full: self.ctx.replica.store().is_full(),
+            issues: self.ctx.coordinator.peers().health().local_issues(),
             unavailable_streams: (streams.len() <= UNAVAILABLE_STREAMS_MAX)
                 .then(|| streams.into_iter().collect()),
         }
@@ -98,7 +90,7 @@ impl NodeReporter {
     /// Returns this node's format levels once the current one is durable, or `None` if its disk fails
     /// or stalls.
     pub(crate) async fn local_format_report(&self) -> Option<FormatReport> {
-        let store = self.replica.store();
+        let store = self.ctx.replica.store();
         let report = store.format().report();
         tokio::time::timeout(REPORT_TIMEOUT, store.barrier()).await.ok()?.ok().map(|_| report)
     }
@@ -111,43 +103,44 @@ impl NodeReporter {
     }
 
     async fn format_report_of(&self, node: NodeId) -> Option<(NodeId, FormatReport)> {
-        if node == self.replica.node() {
+        if node == self.ctx.replica.node() {
             return Some((node, self.local_format_report().await?));
         }
-        Some((node, self.forwarder.call_node(node, calls::format_report()).await??))
+        Some((node, self.ctx.forwarder.call_node(node, calls::format_report()).await??))
     }
 
     async fn report_of(&self, node: NodeId) -> Option<(NodeId, NodeReport)> {
-        if node == self.replica.node() {
+        if node == self.ctx.replica.node() {
             return Some((node, self.local_report().await));
         }
-        Some((node, self.forwarder.call_node(node, calls::node_report()).await?))
+        Some((node, self.ctx.forwarder.call_node(node, calls::node_report()).await?))
     }
 
     /// Returns a node's largest loss reports, or none if it does not respond.
     #[boxed]
     pub async fn loss_reports(&self, node: NodeId) -> Vec<LossReport> {
-        if node == self.replica.node() {
+        if node == self.ctx.replica.node() {
             return self.local_loss_reports();
         }
-        self.forwarder.call_node(node, calls::loss_reports()).await.unwrap_or_default()
+        self.ctx.forwarder.call_node(node, calls::loss_reports()).await.unwrap_or_default()
     }
 
     pub(crate) fn local_loss_reports(&self) -> Vec<LossReport> {
-        self.replica.corruption().losses().largest(LISTED_REPORTS_MAX)
+        self.ctx.replica.corruption().losses().largest(LISTED_REPORTS_MAX)
     }
 
     /// Deletes a node's loss reports, and returns whether it has confirmed that.
     #[boxed]
     pub async fn clear_loss_reports(&self, node: NodeId) -> bool {
-        if node == self.replica.node() {
+        if node == self.ctx.replica.node() {
             return self.clear_local_loss_reports().await;
         }
-        self.forwarder.call_node(node, calls::clear_loss_reports()).await == Some(true)
+        self.ctx.forwarder.call_node(node, calls::clear_loss_reports()).await == Some(true)
     }
 
     pub(crate) async fn clear_local_loss_reports(&self) -> bool {
-        let Ok(ticket) = self.replica.corruption().losses().clear(self.replica.store()) else {
+        let Ok(ticket) = self.ctx.replica.corruption().losses().clear(self.ctx.replica.store())
+        else {
             return false;
         };
         matches!(tokio::time::timeout(REPORT_TIMEOUT, ticket).await, Ok(Ok(_)))

@@ -1,9 +1,9 @@
 //! Removes messages without delivering them: one by its id, or all of a reader.
 
 use super::browse::Browser;
+use crate::operations::Context;
 use crate::operations::settle::{SettleOutcome, Settlements, unleased_item};
-use crate::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, StreamRef};
-use crate::repair::Repairer;
+use crate::quorum::coordinator::{CATCH_UP_DELAY, StreamRef};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,24 +97,21 @@ pub enum PurgeOutcome {
 
 /// Deletes messages, whether or not they are leased.
 pub struct Purger {
-    coordinator: Arc<Coordinator>,
+    ctx: Context,
     settlements: Arc<Settlements>,
     browser: Arc<Browser>,
-    repairer: Arc<Repairer>,
 }
 
 impl Purger {
     pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
+        ctx: &Context,
         settlements: &Arc<Settlements>,
         browser: &Arc<Browser>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            coordinator: coordinator.clone(),
+            ctx: ctx.clone(),
             settlements: settlements.clone(),
             browser: browser.clone(),
-            repairer: repairer.clone(),
         })
     }
 
@@ -180,7 +177,7 @@ impl Purger {
             reasons: Reasons::new(),
         });
         let abstains = |response| response == Response::Settled(vec![SettleVote::Abstained]);
-        let (tally, _) = self.coordinator.poll(stream, check, abstains).await;
+        let (tally, _) = self.ctx.coordinator.poll(stream, check, abstains).await;
         if tally.has_quorum() { SettleOutcome::Done } else { outcome }
     }
 
@@ -211,7 +208,7 @@ impl Purger {
         boundary: u64,
         margin: Duration,
     ) -> Result<PurgeOutcome, ReplicaError> {
-        let mut stream = self.coordinator.with_current_view(stream).into_owned();
+        let mut stream = self.ctx.coordinator.with_current_view(stream).into_owned();
         let mut purge = Purge::start(reader, boundary);
         if !self.list(&stream, &mut purge).await {
             return Err(ReplicaError::Overloaded);
@@ -221,7 +218,7 @@ impl Purger {
         stream.deadline = stream.deadline.earlier_by(margin);
         let estimate = purge.pending_count;
         if let StepOutcome::Settled(count) = self.step(&stream, &mut purge).await?
-            && purge.is_done(&self.coordinator.with_current_view(&stream))
+            && purge.is_done(&self.ctx.coordinator.with_current_view(&stream))
         {
             return Ok(PurgeOutcome::Done(count));
         }
@@ -246,7 +243,7 @@ impl Purger {
         stream: &StreamRef,
         purge: &mut Purge,
     ) -> Result<Progress, ReplicaError> {
-        let stream = self.coordinator.with_current_view(stream);
+        let stream = self.ctx.coordinator.with_current_view(stream);
         if purge.listed.is_empty() && !self.list(&stream, purge).await {
             return Ok(Progress::Unknown);
         }
@@ -257,7 +254,7 @@ impl Purger {
             return Ok(Progress::Unknown);
         }
 
-        let is_done = purge.is_done(&self.coordinator.with_current_view(&stream));
+        let is_done = purge.is_done(&self.ctx.coordinator.with_current_view(&stream));
         Ok(if is_done { Progress::Done } else { Progress::Advanced })
     }
 
@@ -283,7 +280,7 @@ impl Purger {
                 }
                 true
             };
-            let (tally, error) = self.coordinator.poll(stream, request, accept).await;
+            let (tally, error) = self.ctx.coordinator.poll(stream, request, accept).await;
 
             may_have_purged |= tally.outcome() != Some(QuorumOutcome::NotStored);
             match error {
@@ -308,7 +305,7 @@ impl Purger {
         let ids: Vec<_> = dots.keyed().collect();
         // A replica that hangs must not use up the time for the next attempt.
         let patience = stream.deadline.remaining() / 4;
-        let query = timeout(patience, self.repairer.unknown_to_majority(stream, &ids));
+        let query = timeout(patience, self.ctx.repairer.unknown_to_majority(stream, &ids));
         for id in query.await.unwrap_or_default() {
             dots.remove(Dot::Keyed(id));
         }
@@ -326,7 +323,7 @@ impl Purger {
             purge.query.cursors.insert(page.node, page.next);
             true
         };
-        let (tally, _) = self.coordinator.poll(stream, request, accept).await;
+        let (tally, _) = self.ctx.coordinator.poll(stream, request, accept).await;
         tally.has_quorum()
     }
 }

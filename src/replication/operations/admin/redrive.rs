@@ -1,12 +1,11 @@
 //! Makes dead messages ready again, in the queue or subscription that holds them.
 
-use crate::operations::forward::{Forwarder, calls};
+use crate::operations::Context;
+use crate::operations::forward::calls;
 use crate::operations::settle::internal_leases::InternalLeases;
 use crate::operations::settle::{SettleOutcome, Settlements, unleased_item};
-use crate::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, StreamRef};
+use crate::quorum::coordinator::{CATCH_UP_DELAY, StreamRef};
 use crate::quorum::routing::Route;
-use crate::repair::Repairer;
-use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
 use tertulia_base::boxed;
@@ -23,27 +22,19 @@ const REDRIVE_RETRIES_MAX: usize = 3;
 
 /// Makes dead messages ready again.
 pub struct Redriver {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
-    forwarder: Arc<Forwarder>,
+    ctx: Context,
     settlements: Arc<Settlements>,
     internal_leases: Arc<InternalLeases>,
 }
 
 impl Redriver {
     pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
-        forwarder: &Arc<Forwarder>,
+        ctx: &Context,
         settlements: &Arc<Settlements>,
         internal_leases: &Arc<InternalLeases>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            forwarder: forwarder.clone(),
+            ctx: ctx.clone(),
             settlements: settlements.clone(),
             internal_leases: internal_leases.clone(),
         })
@@ -61,13 +52,13 @@ impl Redriver {
         max: usize,
     ) -> Result<RedriveResult, ReplicaError> {
         let attempt = |stream| async move { self.redrive_in_view(&stream, reader, max).await };
-        let stream = self.coordinator.with_current_view(stream);
-        let result = self.coordinator.follow_layout(&stream, attempt).await?;
+        let stream = self.ctx.coordinator.with_current_view(stream);
+        let result = self.ctx.coordinator.follow_layout(&stream, attempt).await?;
         // A node that has lost the stream meanwhile can confirm nothing [OperationsFollowTheLayout].
         if max > 0
             && result.moved == 0
             && result.remaining > 0
-            && let Some(next) = self.coordinator.layout_retry().next_route(&stream).await
+            && let Some(next) = self.ctx.coordinator.layout_retry().next_route(&stream).await
         {
             // The first attempt may have had an effect, so this one neither redrives nor fails.
             return Ok(self.redrive_in_view(&next, reader, 0).await.unwrap_or(result));
@@ -81,34 +72,35 @@ impl Redriver {
         reader: SubscriptionId,
         max: usize,
     ) -> Result<RedriveResult, ReplicaError> {
-        self.coordinator.preload(stream).await;
+        self.ctx.coordinator.preload(stream).await;
         let call = || calls::redrive(stream, reader, max);
-        if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
-            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        if let Route::Remote(nodes) = self.ctx.coordinator.route_to_dispatcher(stream)
+            && let Some(result) =
+                self.ctx.forwarder.forward(nodes, stream, call).await.into_result()
         {
             return result;
         }
 
-        let cell = self.replica.cell(stream.generation).await?;
+        let cell = self.ctx.replica.cell(stream.generation).await?;
         let mut retries = 0;
         loop {
             let result = self.redrive_local(stream, &cell, reader, max).await?;
             if result.remaining > 0
                 || !rule_on(Rule::RedrivesRequireMajority)
-                || self.repairer.confirm_no_dead_letters(stream, &cell, reader).await
+                || self.ctx.repairer.confirm_no_dead_letters(stream, &cell, reader).await
             {
                 return Ok(result);
             }
 
             if result.moved > 0
                 || retries == REDRIVE_RETRIES_MAX
-                || !self.repairer.sync_with_quorum(stream, Instant::now()).await
+                || !self.ctx.repairer.sync_with_quorum(stream, Instant::now()).await
             {
                 return Ok(RedriveResult { remaining: 1, ..result });
             }
 
             // If the other replicas are the ones that lag, they catch up through repair.
-            let jitter = self.coordinator.rng().duration_below(CATCH_UP_DELAY / 4);
+            let jitter = self.ctx.coordinator.rng().duration_below(CATCH_UP_DELAY / 4);
             tokio::time::sleep(CATCH_UP_DELAY + jitter).await;
             retries += 1;
         }
@@ -139,7 +131,7 @@ impl Redriver {
         // Exclude messages that are still waiting to be dead-lettered, because they cannot be
         // redriven yet.
         let oldest = || {
-            self.replica.decide(cell, reader, |state, _| {
+            self.ctx.replica.decide(cell, reader, |state, _| {
                 (state.dead_positions(reader, None, max), state.counts(reader).dead)
             })
         };

@@ -1,8 +1,6 @@
 //! Where the replicas are and how far they lag, as observed by this node. No decision depends on it.
 
-use crate::quorum::coordinator::Coordinator;
-use crate::repair::Repairer;
-use crate::replica::Replica;
+use crate::operations::Context;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,26 +34,20 @@ pub struct NodeLag {
 
 /// Reports which replicas are offline or lagging.
 pub struct ReplicaStatus {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
+    ctx: Context,
 }
 
 impl ReplicaStatus {
-    pub(crate) fn new(coordinator: &Arc<Coordinator>, repairer: &Arc<Repairer>) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-        })
+    pub(crate) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone() })
     }
 
     /// Returns the number of streams that each member replicates.
     #[boxed]
     pub async fn streams_by_member(&self) -> BTreeMap<NodeId, u64> {
-        let spawn = self.replica.spawn().clone();
-        let catalog = Arc::clone(self.replica.catalog());
-        let layout = self.coordinator.layouts().current();
+        let spawn = self.ctx.replica.spawn().clone();
+        let catalog = Arc::clone(self.ctx.replica.catalog());
+        let layout = self.ctx.coordinator.layouts().current();
 
         // Count on a blocking thread, because there may be a very large number of streams.
         blocking(&*spawn, move || count_streams_by_member(&catalog, &layout.placement)).await
@@ -64,19 +56,19 @@ impl ReplicaStatus {
     /// Returns the observed state of a stream's replica on `node`. If this node does not replicate
     /// the stream, the state only reflects whether `node` is reachable.
     pub fn sync_state(&self, node: NodeId, stream: Generation) -> SyncState {
-        if !self.coordinator.is_up(node) {
+        if !self.ctx.coordinator.is_up(node) {
             return SyncState::Unreachable;
         }
 
         let is_behind =
-            self.repairer.lagging().get(&node).is_some_and(|it| it.contains_key(&stream));
+            self.ctx.repairer.lagging().get(&node).is_some_and(|it| it.contains_key(&stream));
         if is_behind { SyncState::Behind } else { SyncState::InSync }
     }
 
     /// Returns how far `node` lags behind this node, on the streams that both replicate. Replicas
     /// that the layout change in progress adds are not counted.
     pub fn lag_of(&self, node: NodeId) -> NodeLag {
-        let lagging = self.repairer.lagging();
+        let lagging = self.ctx.repairer.lagging();
         let lags = lagging.get(&node).into_iter().flat_map(BTreeMap::values);
         lags.filter(|lag| !lag.is_new_replica).fold(NodeLag::default(), |acc, lag| NodeLag {
             streams: acc.streams + 1,
@@ -87,19 +79,19 @@ impl ReplicaStatus {
     /// Returns the number of streams that have a replica on an unreachable node, or that count
     /// toward [`Self::lag_of`] for some node. Scans the catalog if a node is unreachable.
     pub fn under_replicated_count(&self) -> usize {
-        let layouts = self.coordinator.layouts();
+        let layouts = self.ctx.coordinator.layouts();
         let mut streams = BTreeSet::new();
-        for (stream, lag) in self.repairer.lagging().values().flatten() {
+        for (stream, lag) in self.ctx.repairer.lagging().values().flatten() {
             if !lag.is_new_replica {
                 streams.insert(*stream);
             }
         }
 
         let mut offline = layouts.peers();
-        offline.retain(|node| !self.coordinator.is_up(*node));
+        offline.retain(|node| !self.ctx.coordinator.is_up(*node));
         if layouts.is_voter() && !offline.is_empty() {
             let layout = layouts.current();
-            for (stream, factor) in self.replica.catalog().replication_factors() {
+            for (stream, factor) in self.ctx.replica.catalog().replication_factors() {
                 let view = layout.placement.view_of(stream, factor);
                 if offline.iter().any(|node| view.contains(*node)) {
                     streams.insert(stream);

@@ -1,10 +1,10 @@
 //! Ends the backoff of failed messages. A retry is a reschedule with no delay, so it leases each
 //! message first and never takes one from a consumer [MaintenanceRequiresLease].
 
+use crate::operations::Context;
 use crate::operations::settle::internal_leases::{BATCH_MESSAGES, InternalLeases};
 use crate::operations::settle::{SettleOutcome, Settlements};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
-use crate::replica::Replica;
+use crate::quorum::coordinator::StreamRef;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::boxed;
@@ -27,21 +27,19 @@ pub struct RetryResult {
 
 /// Makes failed messages due before their backoff ends.
 pub struct Retrier {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
+    ctx: Context,
     settlements: Arc<Settlements>,
     internal_leases: Arc<InternalLeases>,
 }
 
 impl Retrier {
     pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
+        ctx: &Context,
         settlements: &Arc<Settlements>,
         internal_leases: &Arc<InternalLeases>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
+            ctx: ctx.clone(),
             settlements: settlements.clone(),
             internal_leases: internal_leases.clone(),
         })
@@ -112,7 +110,7 @@ impl Retrier {
             merge_retrying(&mut found, messages);
             true
         };
-        let (tally, error) = self.coordinator.poll(stream, request, accept).await;
+        let (tally, error) = self.ctx.coordinator.poll(stream, request, accept).await;
         if !tally.has_quorum() {
             return Err(error.unwrap_or(ReplicaError::Overloaded));
         }
@@ -134,7 +132,7 @@ impl Retrier {
         let retrier = self.clone();
         let stream = stream.clone();
         let count = positions.len();
-        let retrying = self.replica.tasks().spawn_to_completion(async move {
+        let retrying = self.ctx.replica.tasks().spawn_to_completion(async move {
             let action = SettleAction::Reschedule { from_ms, delay_ms: 0 };
             let leases = retrier.internal_leases.lease_for_move(&stream, reader, positions).await?;
             if leases.is_empty() {

@@ -6,14 +6,14 @@ mod matcher;
 
 use super::browse::read_statuses;
 use super::history::HistoryReader;
-use crate::operations::disk_reader::{DiskReader, Payload};
-use crate::operations::forward::{Forwarded, Forwarder, calls};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::operations::Context;
+use crate::operations::disk_reader::Payload;
+use crate::operations::forward::{Forwarded, calls};
+use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
-use crate::repair::Repairer;
+use crate::replica::scan;
 use crate::replica::settings::should_dead_letter_expired;
 use crate::replica::stream_cell::StreamCell;
-use crate::replica::{Replica, scan};
 use limiter::Limiter;
 use matcher::Matcher;
 use std::sync::Arc;
@@ -69,32 +69,14 @@ struct Batch {
 
 /// Searches messages.
 pub struct Searcher {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
-    forwarder: Arc<Forwarder>,
-    disk_reader: Arc<DiskReader>,
+    ctx: Context,
     history: Arc<HistoryReader>,
     limiter: Limiter,
 }
 
 impl Searcher {
-    pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
-        forwarder: &Arc<Forwarder>,
-        disk_reader: &Arc<DiskReader>,
-        history: &Arc<HistoryReader>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            forwarder: forwarder.clone(),
-            disk_reader: disk_reader.clone(),
-            history: history.clone(),
-            limiter: Limiter::new(),
-        })
+    pub(crate) fn new(ctx: &Context, history: &Arc<HistoryReader>) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone(), history: history.clone(), limiter: Limiter::new() })
     }
 
     /// Returns the next page of a search. The pages cover every message whose send was confirmed
@@ -112,7 +94,7 @@ impl Searcher {
         options: &SearchOptions,
     ) -> Result<SearchPage, ReplicaError> {
         let attempt = |stream| async move { self.search_in_view(&stream, reader, options).await };
-        self.coordinator.follow_layout(stream, attempt).await
+        self.ctx.coordinator.follow_layout(stream, attempt).await
     }
 
     async fn search_in_view(
@@ -121,30 +103,31 @@ impl Searcher {
         reader: SubscriptionId,
         options: &SearchOptions,
     ) -> Result<SearchPage, ReplicaError> {
-        self.coordinator.preload(stream).await;
+        self.ctx.coordinator.preload(stream).await;
         let call = || calls::search(stream, reader, options.clone());
 
         // Prefer the replica that served the previous page, because any other starts over.
         let version = options.progress.map(|it| it.version).or(options.previous_version);
         if let Some(MoveVersion { node, .. }) = version
-            && node != self.replica.node()
+            && node != self.ctx.replica.node()
             && !stream.deadline.is_forwarded()
         {
-            match self.forwarder.forward(vec![node], stream, call).await {
+            match self.ctx.forwarder.forward(vec![node], stream, call).await {
                 Forwarded::Done(page) => return Ok(page),
                 Forwarded::Rejected(error @ ReplicaError::Overloaded) => return Err(error),
                 _ => {}
             }
         }
 
-        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
-            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        if let Route::Remote(nodes) = self.ctx.coordinator.route_to_replica(stream)
+            && let Some(result) =
+                self.ctx.forwarder.forward(nodes, stream, call).await.into_result()
         {
             return result;
         }
 
         let _permit = self.limiter.start_page(options.user).await?;
-        let cell = self.replica.cell(stream.generation).await?;
+        let cell = self.ctx.replica.cell(stream.generation).await?;
         let matcher = Arc::new(Matcher::new(stream.generation, options.query.clone()));
         let page_scan = PageScan { stream, cell, reader, options, matcher };
         let page = self.scan_page(&page_scan, true).await;
@@ -164,15 +147,16 @@ impl Searcher {
         requires_intact: bool,
     ) -> Result<SearchPage, ReplicaError> {
         let PageScan { stream, reader, options, .. } = *page_scan;
-        if !self.repairer.sync_with_quorum(stream, Instant::now()).await {
+        if !self.ctx.repairer.sync_with_quorum(stream, Instant::now()).await {
             return Err(ReplicaError::Behind);
         }
 
         // The scan must see every message that the version counts, so the barrier comes second.
         let version = self.move_version(&page_scan.cell);
-        self.replica.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
+        self.ctx.replica.store().barrier().await.map_err(|_| ReplicaError::Stopping)?;
 
-        let counts = self.replica.decide(&page_scan.cell, reader, |state, _| state.counts(reader));
+        let counts =
+            self.ctx.replica.decide(&page_scan.cell, reader, |state, _| state.counts(reader));
         let mut page = SearchPage {
             hits: Vec::new(),
             progress: resume(options, version),
@@ -180,7 +164,7 @@ impl Searcher {
             is_last: options.previous_version == Some(version),
         };
         if page.is_last {
-            return self.replica.check_healthy(stream.generation).map(|()| page);
+            return self.ctx.replica.check_healthy(stream.generation).map(|()| page);
         }
 
         let started_at = Instant::now();
@@ -214,14 +198,14 @@ impl Searcher {
 
         // The scan of a corrupt or former replica skips what it has lost, so do not return its page
         // [CorruptIsNotAbsent].
-        self.replica.check_healthy(stream.generation)?;
+        self.ctx.replica.check_healthy(stream.generation)?;
         Ok(page)
     }
 
     fn move_version(&self, cell: &StreamCell) -> MoveVersion {
-        let random = || u64::from_le_bytes(self.coordinator.rng().bytes());
+        let random = || u64::from_le_bytes(self.ctx.coordinator.rng().bytes());
         MoveVersion {
-            node: self.replica.node(),
+            node: self.ctx.replica.node(),
             load_id: *cell.load_id.get_or_init(random),
             move_count: cell.decide(|state| state.move_count()),
         }
@@ -237,14 +221,14 @@ impl Searcher {
         let PageScan { stream, reader, options, .. } = *page_scan;
         let _permit = self.limiter.start_batch().await?;
 
-        let store = self.replica.store().clone();
+        let store = self.ctx.replica.store().clone();
         let generation = stream.generation;
         let list = move || {
             scan::unverified_positions(&store, generation, reader, after, BATCH_MESSAGES_MAX)
         };
-        let listed = blocking(&**self.replica.spawn(), list).await;
+        let listed = blocking(&**self.ctx.replica.spawn(), list).await;
         let (mut positions, next) =
-            listed.map_err(|error| self.replica.handle_read_error(generation, &error))?;
+            listed.map_err(|error| self.ctx.replica.handle_read_error(generation, &error))?;
         let mut is_last = next.is_none();
 
         let mut wanted = positions.clone();
@@ -268,7 +252,7 @@ impl Searcher {
         for (position, candidate) in wanted.into_iter().zip(decrypted) {
             let Some(candidate) = candidate else {
                 // The message is corrupt, unless it has just been settled.
-                self.replica.mark_message_corrupt(&page_scan.cell, position);
+                self.ctx.replica.mark_message_corrupt(&page_scan.cell, position);
                 batch.has_unreadable |= page_scan.cell.decide(|state| state.is_corrupt(position));
                 continue;
             };
@@ -291,13 +275,13 @@ impl Searcher {
         let matcher = page_scan.matcher.clone();
         let positions = positions.to_vec();
         let (payloads, permit) =
-            self.disk_reader.read_with_permit(&stream, positions.clone(), BATCH_BYTES).await;
+            self.ctx.disk_reader.read_with_permit(&stream, positions.clone(), BATCH_BYTES).await;
 
         let compare = move || {
             let _permit = permit;
             decrypt_and_match(&stream, &matcher, positions, payloads)
         };
-        let (candidates, bytes) = blocking(&**self.replica.spawn(), compare).await;
+        let (candidates, bytes) = blocking(&**self.ctx.replica.spawn(), compare).await;
 
         metrics::counter!("tertulia_search_messages_total").increment(candidates.len() as u64);
         metrics::counter!("tertulia_search_bytes_total").increment(bytes);
@@ -314,7 +298,7 @@ impl Searcher {
         let cell = &page_scan.cell;
         let positions: Vec<Position> = candidates.iter().map(|it| it.position).collect();
         let (histories, peers) = self.history.read(stream, reader, &positions).await?;
-        let now_ms = self.replica.service_clock().now_ms();
+        let now_ms = self.ctx.replica.service_clock().now_ms();
 
         let mut hits = Vec::new();
         for (candidate, history) in candidates.into_iter().zip(histories) {
@@ -335,7 +319,7 @@ impl Searcher {
             // Listings omit an expired message until it has been dead-lettered. Show it as dead
             // already, so that a search does not miss it.
             if snapshot.state == MessageState::Expired
-                && should_dead_letter_expired(self.replica.catalog(), stream.generation, reader)
+                && should_dead_letter_expired(self.ctx.replica.catalog(), stream.generation, reader)
             {
                 snapshot.status = Some(MessageStatus::Dead);
             }

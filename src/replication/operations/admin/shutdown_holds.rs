@@ -4,8 +4,9 @@
 //! With one or two replicas, a queue has no quorum without each of them. A move asks those nodes to
 //! delay an orderly stop until its batch is done. The grace period still bounds that delay.
 
-use crate::operations::forward::{Forwarder, calls};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::operations::Context;
+use crate::operations::forward::calls;
+use crate::quorum::coordinator::StreamRef;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,29 +40,24 @@ impl Hold {
 
 /// Acquires holds on other nodes, and grants them on this one.
 pub(crate) struct ShutdownHolds {
-    coordinator: Arc<Coordinator>,
-    forwarder: Arc<Forwarder>,
+    ctx: Context,
     /// The holds on this node. Dropping a sender ends its hold.
     granted: Mutex<BTreeMap<RequesterId, oneshot::Sender<()>>>,
 }
 
 impl ShutdownHolds {
-    pub(crate) fn new(coordinator: &Arc<Coordinator>, forwarder: &Arc<Forwarder>) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            forwarder: forwarder.clone(),
-            granted: Mutex::default(),
-        })
+    pub(crate) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone(), granted: Mutex::default() })
     }
 
     /// Requests a hold from every other node without which one of `streams` has no quorum.
     pub(super) async fn acquire(&self, streams: Vec<&StreamRef>) -> Hold {
         let mut nodes: BTreeSet<_> = streams.into_iter().flat_map(required_replicas).collect();
-        let local_node = self.coordinator.replica().node();
+        let local_node = self.ctx.coordinator.replica().node();
         nodes.retain(|node| *node != local_node && rule_on(Rule::MovesDelayShutdown));
 
-        let id = RequesterId::random(self.coordinator.rng());
-        let request = |node: &NodeId| self.forwarder.call_node(*node, calls::hold_shutdown(id));
+        let id = RequesterId::random(self.ctx.coordinator.rng());
+        let request = |node: &NodeId| self.ctx.forwarder.call_node(*node, calls::hold_shutdown(id));
         let responses = join_all(nodes.iter().map(request)).await;
 
         let mut hold = Hold { id, granted: Vec::new(), refused: BTreeSet::new() };
@@ -76,13 +72,13 @@ impl ShutdownHolds {
     }
 
     pub(super) async fn release(&self, hold: Hold) {
-        let request = |node| self.forwarder.call_node(node, calls::release_shutdown(hold.id));
+        let request = |node| self.ctx.forwarder.call_node(node, calls::release_shutdown(hold.id));
         join_all(hold.granted.into_iter().map(request)).await;
     }
 
     /// Grants a hold on this node. Returns `false` if it is already stopping.
     pub(crate) fn grant_local(self: &Arc<Self>, id: RequesterId) -> bool {
-        let tasks = self.coordinator.replica().tasks();
+        let tasks = self.ctx.coordinator.replica().tasks();
         let Some(_token) = tasks.delay_stop() else { return false };
         let (sender, released) = oneshot::channel();
         self.granted.lock().insert(id, sender);

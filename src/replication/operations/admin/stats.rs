@@ -1,12 +1,12 @@
 //! Message counts of one stream. The results are estimates, and no decision depends on them.
 //! Every replica is queried, because any of them may have missed changes.
 
-use crate::operations::disk_reader::{DiskReader, OLDEST_SCAN_TIMEOUT};
+use crate::operations::Context;
+use crate::operations::disk_reader::OLDEST_SCAN_TIMEOUT;
+use crate::operations::forward::calls;
 use crate::operations::forward::policy::Failure;
-use crate::operations::forward::{Forwarder, calls};
-use crate::quorum::coordinator::{Coordinator, StreamRef};
+use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
-use crate::replica::Replica;
 use futures_util::future::join_all;
 use std::sync::Arc;
 use tertulia_base::boxed;
@@ -28,24 +28,12 @@ pub struct QuorumStats {
 
 /// Counts the messages of one stream.
 pub struct MessageCounter {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    forwarder: Arc<Forwarder>,
-    disk_reader: Arc<DiskReader>,
+    ctx: Context,
 }
 
 impl MessageCounter {
-    pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        forwarder: &Arc<Forwarder>,
-        disk_reader: &Arc<DiskReader>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            forwarder: forwarder.clone(),
-            disk_reader: disk_reader.clone(),
-        })
+    pub(crate) fn new(ctx: &Context) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone() })
     }
 
     /// Counts a reader's messages on the local replica.
@@ -54,10 +42,13 @@ impl MessageCounter {
         stream: &StreamRef,
         reader: SubscriptionId,
     ) -> Result<Stats, ReplicaError> {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let cell = replica.cell(stream.generation).await?;
-        _ = timeout(OLDEST_SCAN_TIMEOUT, self.disk_reader.scan_for_oldest(&cell, stream, reader))
-            .await;
+        _ = timeout(
+            OLDEST_SCAN_TIMEOUT,
+            self.ctx.disk_reader.scan_for_oldest(&cell, stream, reader),
+        )
+        .await;
         let depth = replica.decide(&cell, reader, |state, _| state.depth(reader));
         Ok(Stats { depth, waiting: cell.waiter_count(reader) })
     }
@@ -70,13 +61,14 @@ impl MessageCounter {
     #[boxed]
     pub async fn totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
         let attempt = |stream| async move { self.totals_in_view(&stream).await };
-        self.coordinator.follow_layout(stream, attempt).await
+        self.ctx.coordinator.follow_layout(stream, attempt).await
     }
 
     async fn totals_in_view(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
         let call = || calls::totals(stream);
-        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
-            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        if let Route::Remote(nodes) = self.ctx.coordinator.route_to_replica(stream)
+            && let Some(result) =
+                self.ctx.forwarder.forward(nodes, stream, call).await.into_result()
         {
             return result;
         }
@@ -84,7 +76,7 @@ impl MessageCounter {
     }
 
     pub(crate) async fn local_totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
-        let cell = self.replica.cell(stream.generation).await?;
+        let cell = self.ctx.replica.cell(stream.generation).await?;
         Ok(cell.decide(|state| Totals {
             messages: state.count(),
             bytes: state.bytes(),
@@ -105,7 +97,7 @@ impl MessageCounter {
         reader: SubscriptionId,
     ) -> Result<QuorumStats, ReplicaError> {
         let attempt = |stream| async move { self.stats_in_view(&stream, reader).await };
-        self.coordinator.follow_layout(stream, attempt).await
+        self.ctx.coordinator.follow_layout(stream, attempt).await
     }
 
     async fn stats_in_view(
@@ -141,10 +133,10 @@ impl MessageCounter {
         stream: &StreamRef,
         reader: SubscriptionId,
     ) -> Result<Stats, ReplicaError> {
-        if node == self.replica.node() {
+        if node == self.ctx.replica.node() {
             return self.local_stats(stream, reader).await;
         }
-        match self.forwarder.call_replica(node, stream, calls::stats(stream, reader)).await {
+        match self.ctx.forwarder.call_replica(node, stream, calls::stats(stream, reader)).await {
             Ok(stats) => Ok(stats),
             Err(Failure::Rejected(error)) => Err(error),
             Err(_) => Err(ReplicaError::Overloaded),

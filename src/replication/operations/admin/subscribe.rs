@@ -3,13 +3,12 @@
 //! The broker decides a topic's subscription set by consensus, in a metadata register. This module
 //! activates the decided set on the topic's replicas [SubscriptionSetsAreVersioned].
 
-use crate::operations::disk_reader::{DiskReader, Payload};
-use crate::operations::forward::{Forwarder, calls};
+use crate::operations::Context;
+use crate::operations::disk_reader::Payload;
+use crate::operations::forward::calls;
 use crate::operations::pacing::{Pace, Pacer, paced_owner};
-use crate::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, StreamRef};
+use crate::quorum::coordinator::{CATCH_UP_DELAY, StreamRef};
 use crate::quorum::routing::Route;
-use crate::repair::Repairer;
-use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::future::try_join_all;
 use std::sync::Arc;
@@ -34,30 +33,13 @@ const REPLAY_MARGIN_MS: u64 = 1_000;
 
 /// Activates a topic's readers and backfills new ones.
 pub struct Subscriptions {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
-    forwarder: Arc<Forwarder>,
-    disk_reader: Arc<DiskReader>,
+    ctx: Context,
     pacer: Arc<Pacer>,
 }
 
 impl Subscriptions {
-    pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
-        forwarder: &Arc<Forwarder>,
-        disk_reader: &Arc<DiskReader>,
-        pacer: &Arc<Pacer>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            forwarder: forwarder.clone(),
-            disk_reader: disk_reader.clone(),
-            pacer: pacer.clone(),
-        })
+    pub(crate) fn new(ctx: &Context, pacer: &Arc<Pacer>) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone(), pacer: pacer.clone() })
     }
 
     /// Activates a decided subscription set on a majority of a topic's replicas. Any publish that
@@ -76,7 +58,7 @@ impl Subscriptions {
         let op = SubscriptionOp::Put(set.clone());
         let request = Request::Subscription(stream.header(), op);
         let accept = |response| matches!(response, Response::Applied | Response::Count(_));
-        let (tally, error) = self.coordinator.poll(stream, request, accept).await;
+        let (tally, error) = self.ctx.coordinator.poll(stream, request, accept).await;
         match error {
             _ if tally.has_quorum() => Ok(()),
             Some(error) if tally.is_rejected() => Err(error),
@@ -101,12 +83,12 @@ impl Subscriptions {
             let request = Request::Subscription(stream.header(), SubscriptionOp::Put(set.clone()));
             self.apply_on_all(&stream, request).await?.then_some(()).ok_or(ReplicaError::Overloaded)
         };
-        self.coordinator.follow_layout(stream, attempt).await
+        self.ctx.coordinator.follow_layout(stream, attempt).await
     }
 
     /// Returns the `keep_epoch` of a topic's subscription set on this replica, if it is loaded.
     pub fn loaded_keep_epoch(&self, topic: Generation) -> Option<u64> {
-        Some(self.replica.loaded_cell(topic)?.inspect(|state| state.subscriptions().keep_epoch))
+        Some(self.ctx.replica.loaded_cell(topic)?.inspect(|state| state.subscriptions().keep_epoch))
     }
 
     /// Backfills a new reader with messages that are still stored for other readers. Returns whether
@@ -125,7 +107,7 @@ impl Subscriptions {
         backfill: &Backfill,
     ) -> Result<bool, ReplicaError> {
         let attempt = |stream| async move { self.backfill_reader_in_view(&stream, backfill).await };
-        self.coordinator.layout_retry().until_deadline().run(stream, attempt).await
+        self.ctx.coordinator.layout_retry().until_deadline().run(stream, attempt).await
     }
 
     async fn backfill_reader_in_view(
@@ -133,10 +115,11 @@ impl Subscriptions {
         stream: &StreamRef,
         backfill: &Backfill,
     ) -> Result<bool, ReplicaError> {
-        self.coordinator.preload(stream).await;
+        self.ctx.coordinator.preload(stream).await;
         let call = || calls::backfill(stream, backfill.clone());
-        if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream)
-            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        if let Route::Remote(nodes) = self.ctx.coordinator.route_to_replica(stream)
+            && let Some(result) =
+                self.ctx.forwarder.forward(nodes, stream, call).await.into_result()
         {
             return result;
         }
@@ -153,7 +136,7 @@ impl Subscriptions {
     ) -> Result<bool, ReplicaError> {
         let id = backfill.reader;
         let (source, first) = backfill_source(backfill);
-        let cell = self.replica.cell(stream.generation).await?;
+        let cell = self.ctx.replica.cell(stream.generation).await?;
         let set = cell.decide(|state| state.subscriptions().clone());
         cell.backfill_cursors().retain(|id, _| set.backfilling.contains(id));
         let cursor: Option<Position> = cell.backfill_cursors().get(&id).copied();
@@ -167,7 +150,7 @@ impl Subscriptions {
         let mut after = cursor.or(first);
         let mut has_any = cursor.is_some();
         loop {
-            let _turn = match paced_owner(self.replica.catalog(), stream) {
+            let _turn = match paced_owner(self.ctx.replica.catalog(), stream) {
                 Some(owner) => {
                     Some(self.pacer.take_turn(owner, stream.deadline, Pace::WithPause).await?)
                 }
@@ -181,10 +164,12 @@ impl Subscriptions {
             }
 
             let (positions, next) = self
+                .ctx
                 .disk_reader
                 .scan_positions(stream, source, after, BACKFILL_BATCH_MESSAGES)
                 .await?;
             let (payloads, permit) = self
+                .ctx
                 .disk_reader
                 .read_with_permit(stream, positions.clone(), RECEIVE_BYTES_MAX)
                 .await;
@@ -194,7 +179,7 @@ impl Subscriptions {
 
             // The scan of a corrupt replica skips the messages that it has lost, so do not use it
             // [CorruptIsNotAbsent].
-            self.replica.check_healthy(stream.generation)?;
+            self.ctx.replica.check_healthy(stream.generation)?;
             if !matching.is_empty() {
                 has_any = true;
                 self.backfill_on_all(stream, id, matching).await?;
@@ -221,14 +206,15 @@ impl Subscriptions {
     /// winner would arrive behind the scan.
     async fn pull_for_backfill(&self, stream: &StreamRef, backfill: &Backfill) -> bool {
         if backfill.replay_from_ms.is_some() {
-            let peers = stream.view.replicas().into_iter().filter(|it| *it != self.replica.node());
-            let pulls = try_join_all(peers.map(|peer| self.repairer.catch_up(stream, peer)));
+            let peers =
+                stream.view.replicas().into_iter().filter(|it| *it != self.ctx.replica.node());
+            let pulls = try_join_all(peers.map(|peer| self.ctx.repairer.catch_up(stream, peer)));
             if !matches!(tokio::time::timeout(stream.deadline.remaining(), pulls).await, Ok(Ok(_)))
             {
                 return false;
             }
         }
-        self.repairer.sync_with_quorum(stream, Instant::now()).await
+        self.ctx.repairer.sync_with_quorum(stream, Instant::now()).await
     }
 
     /// Returns the messages among `positions` that a new reader should get, and the number of
@@ -273,7 +259,7 @@ impl Subscriptions {
                 Some((_, content)) => matching.extend(is_match(&content).then_some(*position)),
                 // The message is corrupt, unless it has just been settled.
                 None => {
-                    self.replica.mark_message_corrupt(cell, *position);
+                    self.ctx.replica.mark_message_corrupt(cell, *position);
                     has_corrupt |= cell.decide(|state| state.is_corrupt(*position));
                 }
             }
@@ -306,7 +292,7 @@ impl Subscriptions {
                     tokio::time::sleep(CATCH_UP_DELAY).await;
                     // Drop the messages that have since been settled, because repair will not
                     // deliver them.
-                    let cell = self.replica.cell(stream.generation).await?;
+                    let cell = self.ctx.replica.cell(stream.generation).await?;
                     cell.decide(|state| positions.retain(|position| state.is_present(position.1)));
                 }
                 Err(error) => return Err(error),
@@ -322,7 +308,7 @@ impl Subscriptions {
         request: Request,
     ) -> Result<bool, ReplicaError> {
         let accept = |response| matches!(response, Response::Applied);
-        let (tally, error) = self.coordinator.poll_all(stream, request, accept).await;
+        let (tally, error) = self.ctx.coordinator.poll_all(stream, request, accept).await;
         match error {
             Some(ReplicaError::Behind) => Err(ReplicaError::Behind),
             Some(error) if tally.is_rejected() => Err(error),

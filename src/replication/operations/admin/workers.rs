@@ -7,9 +7,9 @@
 mod table;
 
 use super::active_leases::ActiveLeases;
-use crate::operations::forward::{Forwarder, calls};
+use crate::operations::Context;
+use crate::operations::forward::calls;
 use crate::operations::wire::workers::LeaseQuery;
-use crate::quorum::coordinator::Coordinator;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -68,8 +68,7 @@ impl Drop for WorkerHandle {
 
 /// Holds this node's workers, and collects those of the others.
 pub struct WorkerRegistry {
-    coordinator: Arc<Coordinator>,
-    forwarder: Arc<Forwarder>,
+    ctx: Context,
     leases: Arc<ActiveLeases>,
     started: Instant,
     table: Mutex<WorkerTable>,
@@ -78,14 +77,9 @@ pub struct WorkerRegistry {
 }
 
 impl WorkerRegistry {
-    pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        forwarder: &Arc<Forwarder>,
-        leases: &Arc<ActiveLeases>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(ctx: &Context, leases: &Arc<ActiveLeases>) -> Arc<Self> {
         Arc::new(Self {
-            coordinator: coordinator.clone(),
-            forwarder: forwarder.clone(),
+            ctx: ctx.clone(),
             leases: leases.clone(),
             started: Instant::now(),
             table: Mutex::new(WorkerTable::new()),
@@ -117,7 +111,7 @@ impl WorkerRegistry {
             return snapshot.clone();
         }
 
-        let peers = self.coordinator.layouts().peers();
+        let peers = self.ctx.coordinator.layouts().peers();
         let queries: Vec<_> = peers.into_iter().map(|node| self.reports_from(node)).collect();
         let (local, remote) = tokio::join!(self.local_reports(), join_all(queries));
         let is_complete = remote.iter().all(Option::is_some);
@@ -130,10 +124,10 @@ impl WorkerRegistry {
     }
 
     async fn reports_from(&self, node: NodeId) -> Option<Vec<(WorkerKey, WorkerReport)>> {
-        if !self.coordinator.is_up(node) {
+        if !self.ctx.coordinator.is_up(node) {
             return None;
         }
-        self.forwarder.call_node(node, calls::workers()).await
+        self.ctx.forwarder.call_node(node, calls::workers()).await
     }
 
     pub(crate) async fn local_reports(&self) -> Vec<(WorkerKey, WorkerReport)> {
@@ -146,7 +140,7 @@ impl WorkerRegistry {
         let holders = self.table.lock().leases();
         let mut indexes_by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (index, (key, query)) in holders.iter().enumerate() {
-            let Some(stream) = self.coordinator.find_stream(key.stream) else {
+            let Some(stream) = self.ctx.coordinator.find_stream(key.stream) else {
                 self.table.lock().remove_jobs(key, &query.leases);
                 continue;
             };
@@ -186,13 +180,13 @@ impl WorkerRegistry {
         node: NodeId,
         queries: Vec<LeaseQuery>,
     ) -> Option<Vec<Vec<Option<u64>>>> {
-        if node == self.coordinator.replica().node() {
+        if node == self.ctx.coordinator.replica().node() {
             return Some(self.check_leases(&queries));
         }
-        if !self.coordinator.is_up(node) {
+        if !self.ctx.coordinator.is_up(node) {
             return None;
         }
-        self.forwarder.call_node(node, calls::check_leases(queries)).await
+        self.ctx.forwarder.call_node(node, calls::check_leases(queries)).await
     }
 
     /// Returns [`ActiveLeases::remaining_lease_ms`] for each query.

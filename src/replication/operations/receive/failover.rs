@@ -25,10 +25,10 @@ impl Receives {
     ) -> Forwarded<Received> {
         // The lease is timed on this node's clock, from before the request is sent
         // [HolderTimerStartsFirst].
-        let started_ms = self.coordinator.clock().boottime_ms();
+        let started_ms = self.ctx.coordinator.clock().boottime_ms();
         let receive = ForwardedReceive { receives: self, stream, options, acks, guard: None };
 
-        self.forwarder.forward(nodes, stream, receive).await.map(|response| {
+        self.ctx.forwarder.forward(nodes, stream, receive).await.map(|response| {
             let mut deliveries = response.deliveries?;
             deliveries.iter_mut().for_each(|it| it.lease.started_ms = started_ms);
             let mut batch = LeasedBatch {

@@ -30,7 +30,7 @@ impl Receives {
     ) -> Result<LeasedBatch, ReceiveError> {
         let reader = options.reader;
         let duration_ms = options.duration_ms;
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let cell = decrypted.picked.cell.clone();
         let mut op = lease_op(stream, options, requester, &decrypted.messages);
         let (ticket, votes) =
@@ -118,6 +118,7 @@ impl Receives {
         let mut voters = Tally::new(view.clone());
         let mut hints = VoteHints::default();
         let has_view_mismatch = self
+            .ctx
             .coordinator
             .broadcast(&stream_ref, request, local, |node, response| {
                 match response {
@@ -144,7 +145,7 @@ impl Receives {
             .await;
         // Do not deliver a lease that expired while waiting for the replicas
         // [ExpiredLeasesAreNotDelivered].
-        let now_ms = self.coordinator.clock().boottime_ms();
+        let now_ms = self.ctx.coordinator.clock().boottime_ms();
         let is_expired = |lease: &Lease| {
             !lease.is_active_at(now_ms) && rule_on(Rule::ExpiredLeasesAreNotDelivered)
         };

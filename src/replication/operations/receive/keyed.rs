@@ -101,7 +101,7 @@ impl Receives {
         reader: SubscriptionId,
         leased: Vec<Attempt>,
     ) -> Result<Vec<Attempt>, ReceiveError> {
-        if !self.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await {
+        if !self.ctx.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await {
             return Err(ReceiveError::NoQuorum);
         }
         let positions: Vec<_> = leased.iter().map(|attempt| attempt.position).collect();
@@ -123,7 +123,8 @@ impl Receives {
         let reader = options.reader;
         let duration_ms = options.duration_ms;
         let positions = leased.iter().map(|attempt| attempt.position).collect();
-        let payloads = self.disk_reader.read_payloads(stream, positions, options.bytes_max).await;
+        let payloads =
+            self.ctx.disk_reader.read_payloads(stream, positions, options.bytes_max).await;
         if payloads.is_empty() {
             return Err(UNREADABLE);
         }
@@ -143,7 +144,7 @@ impl Receives {
         if outcomes.iter().all(|outcome| *outcome == SettleOutcome::Lost) {
             // If this replica missed the settlement, it grants no new leases until it has caught up
             // [OneAttemptHoldsLeases]. A failure shows when they are requested.
-            let _ = self.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await;
+            let _ = self.ctx.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await;
         }
 
         let mut deliveries = Vec::new();
@@ -191,7 +192,7 @@ impl Receives {
             true
         };
         let request = Request::ListLeases(stream.header(), reader, requester);
-        let (tally, _) = self.coordinator.poll(stream, request, merge).await;
+        let (tally, _) = self.ctx.coordinator.poll(stream, request, merge).await;
 
         if !tally.has_quorum() {
             return Err(ReceiveError::NoQuorum);
@@ -209,12 +210,12 @@ impl Receives {
         let has_missing = || {
             cell.decide(|state| leased.iter().any(|attempt| !state.is_known(attempt.position.1)))
         };
-        let local_node = self.replica.node();
+        let local_node = self.ctx.replica.node();
         for peer in stream.view.replicas().into_iter().filter(|node| *node != local_node) {
             if !has_missing() {
                 return;
             }
-            let pulling = self.repairer.catch_up(stream, peer);
+            let pulling = self.ctx.repairer.catch_up(stream, peer);
             let _ = tokio::time::timeout(stream.deadline.remaining() / 2, pulling).await;
         }
     }

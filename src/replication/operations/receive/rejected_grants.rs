@@ -122,7 +122,7 @@ impl Receives {
     /// If nothing was leased, this replica first catches up with its peers. After being offline, it
     /// would otherwise pick the same messages repeatedly and never reach those behind them.
     pub(super) async fn apply_hints(&self, batch: &LeasedBatch, mut hints: VoteHints) {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let reader = batch.reader;
         if !hints.contested.is_empty() {
             replica.repair_queue().mark_changed(batch.stream.generation);
@@ -143,7 +143,8 @@ impl Receives {
         }
         if hints.is_behind {
             // If a replica does not respond, the next rejection triggers a retry.
-            let _ = Box::pin(self.repairer.sync_with_quorum(&batch.stream, Instant::now())).await;
+            let _ =
+                Box::pin(self.ctx.repairer.sync_with_quorum(&batch.stream, Instant::now())).await;
         }
     }
 
@@ -155,10 +156,10 @@ impl Receives {
         }
         *last_query = Some(Instant::now());
 
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let stream = cell.generation;
         let request = requests::Leases { stream, reader, after: None };
-        let Ok(first_page) = self.repairer.call_peer(peer, request).await else { return };
+        let Ok(first_page) = self.ctx.repairer.call_peer(peer, request).await else { return };
         let started_ms = replica.service_clock().now_ms();
         cell.decide(|state| {
             state.defer_remote_leases(reader, &first_page, started_ms + SKIP_MS, started_ms)
@@ -173,7 +174,7 @@ impl Receives {
             let dots =
                 replica.with_state(cell, |state, now_ms| next_in_line(state, reader, now_ms));
             let request = requests::Attempts { stream, reader, dots };
-            let Ok(attempts) = self.repairer.call_peer(peer, request).await else { return };
+            let Ok(attempts) = self.ctx.repairer.call_peer(peer, request).await else { return };
 
             let is_done = replica.with_state(cell, |state, now_ms| {
                 let elapsed_ms = now_ms.saturating_sub(started_ms);

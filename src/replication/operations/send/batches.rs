@@ -127,9 +127,9 @@ impl Sends {
     fn keeps_order(&self, params: SendParams<'_>) -> bool {
         let generation = params.stream.generation;
         let is_topic =
-            self.replica.bounds(generation).is_some_and(|(kind, _)| kind == StreamKind::Topic);
+            self.ctx.replica.bounds(generation).is_some_and(|(kind, _)| kind == StreamKind::Topic);
         let rules =
-            settings::reader_rules(self.replica.catalog(), generation, SubscriptionId::QUEUE);
+            settings::reader_rules(self.ctx.replica.catalog(), generation, SubscriptionId::QUEUE);
 
         (is_topic || rules.is_ordered()) && rule_on(Rule::BatchesAreStoredWithoutGaps)
     }

@@ -19,17 +19,20 @@ impl Sends {
         stream: &StreamRef,
         envelopes: Vec<Arc<Envelope>>,
     ) -> Vec<StoreOutcome> {
-        let has_limit =
-            self.replica.bounds(stream.generation).is_some_and(|(_, limits)| limits.bytes_max > 0);
+        let has_limit = self
+            .ctx
+            .replica
+            .bounds(stream.generation)
+            .is_some_and(|(_, limits)| limits.bytes_max > 0);
         if !has_limit || !rule_on(Rule::CoordinatorsApplyMaxBytes) {
             let op = StoreOp { header: stream.header(), envelopes, closed: DotSet::new() };
             return self.replicate_copies(stream, op).await;
         }
 
-        self.coordinator.preload(stream).await;
-        if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) {
+        self.ctx.coordinator.preload(stream).await;
+        if let Route::Remote(nodes) = self.ctx.coordinator.route_to_dispatcher(stream) {
             let call = || calls::store_copies(stream, envelopes.clone());
-            let forwarded = Box::pin(self.forwarder.forward(nodes, stream, call)).await;
+            let forwarded = Box::pin(self.ctx.forwarder.forward(nodes, stream, call)).await;
 
             // An earlier attempt may have stored the copies. That does no harm, because the link
             // repeats them under the same ids.
@@ -48,11 +51,11 @@ impl Sends {
         stream: &StreamRef,
         envelopes: Vec<Arc<Envelope>>,
     ) -> Vec<StoreOutcome> {
-        let stream = &*self.coordinator.with_current_view(stream);
+        let stream = &*self.ctx.coordinator.with_current_view(stream);
         let count = envelopes.len();
         let op = StoreOp { header: stream.header(), envelopes, closed: DotSet::new() };
 
-        match self.replica.originate_copies(op).await {
+        match self.ctx.replica.originate_copies(op).await {
             Ok(write) => self.replicate(stream, write, false, &mut |_| {}).await,
             Err(error) => vec![StoreOutcome::NotStored(error); count],
         }
@@ -66,7 +69,7 @@ impl Sends {
     ) -> Vec<StoreOutcome> {
         let votes = vec![StoreVote::Stored; op.envelopes.len()];
         let request = Arc::new(Request::Store(op));
-        let local = self.coordinator.local_vote(request.clone());
+        let local = self.ctx.coordinator.local_vote(request.clone());
         self.reach_majority(stream, request, votes, local, false, &mut |_| {}).await
     }
 }

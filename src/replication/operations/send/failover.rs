@@ -22,7 +22,7 @@ impl Sends {
             _ => false,
         };
 
-        let mut retry = self.coordinator.layout_retry();
+        let mut retry = self.ctx.coordinator.layout_retry();
         let mut stream = params.stream.clone();
         loop {
             let outcomes =
@@ -79,7 +79,7 @@ impl Sends {
             messages: &messages,
             may_have_been_stored: &mut may_have_been_stored,
         };
-        let outcomes = match self.forwarder.forward(nodes, params.stream, send).await {
+        let outcomes = match self.ctx.forwarder.forward(nodes, params.stream, send).await {
             Forwarded::Done(mut outcomes) => {
                 // `is_local` was set by the node that ran the send. This node stores the message
                 // only if the `Store` request reaches it, so clear the flag.

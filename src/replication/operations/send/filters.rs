@@ -22,7 +22,7 @@ impl Sends {
         stream: &StreamRef,
         cell: &StreamCell,
     ) -> Result<Arc<Routes>, ReplicaError> {
-        let catalog = self.replica.catalog();
+        let catalog = self.ctx.replica.catalog();
         let set = cell.decide(|state| state.subscriptions().clone());
         if let Some(routes) = cell.cached_routes(&set, catalog) {
             return Ok(routes);
@@ -41,8 +41,8 @@ impl Sends {
         stream: &StreamRef,
         set: &SubscriptionSet,
     ) -> Result<(), ReplicaError> {
-        let registers = &self.coordinator.deps.registers;
-        let catalog = self.replica.catalog();
+        let registers = &self.ctx.coordinator.deps.registers;
+        let catalog = self.ctx.replica.catalog();
         let topic = settings::name(catalog, stream.generation);
         let keys: Vec<RecordKey> = set
             .filters

@@ -52,8 +52,8 @@ impl Sends {
         stream: Generation,
         messages: &[NewMessage],
     ) -> Option<Vec<NewMessage>> {
-        let clock = self.coordinator.clock();
-        let rng = self.coordinator.rng();
+        let clock = self.ctx.coordinator.clock();
+        let rng = self.ctx.coordinator.rng();
         let count = messages.iter().filter(|it| it.dedup.is_none()).count();
         if count == 0 || !clock.is_synchronized() || !self.send_ids.try_take(stream, count) {
             return None;
@@ -73,8 +73,9 @@ impl Sends {
 
     /// Returns whether the local replica accepts the generated ids in `messages`, if there are any.
     pub(super) fn accepts_send_ids(&self, stream: &StreamRef, messages: &[NewMessage]) -> bool {
-        let key_count =
-            || Some(self.replica.loaded_cell(stream.generation)?.decide(|it| it.dedup_key_count()));
+        let key_count = || {
+            Some(self.ctx.replica.loaded_cell(stream.generation)?.decide(|it| it.dedup_key_count()))
+        };
         !messages.iter().any(|it| matches!(it.dedup, Some(Dedup::Generated(_))))
             || key_count().unwrap_or(0) < SEND_IDS_PER_STREAM_MAX
     }

@@ -34,12 +34,12 @@ impl Sends {
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
     ) -> bool {
-        if stream.view.replicas() == [self.replica.node()]
+        if stream.view.replicas() == [self.ctx.replica.node()]
             || !rule_on(Rule::KeyedPublishSeesAllReaders)
         {
             return true;
         }
-        Box::pin(self.repairer.sync_subscription_set(stream, cell)).await
+        Box::pin(self.ctx.repairer.sync_subscription_set(stream, cell)).await
     }
 
     /// Replicates keyed messages. A message whose key is taken locally is not sent to any replica,
@@ -60,7 +60,7 @@ impl Sends {
         let ids: Vec<Option<KeyedId>> = op.envelopes.iter().map(keyed).collect();
         let local_votes: Vec<StoreVote> = accepted.iter().map(|i| votes[*i]).collect();
 
-        let replica = self.replica.clone();
+        let replica = self.ctx.replica.clone();
         let local = local_votes.clone();
         let local = async move { replica.reply_stored(ticket, local).await };
         let mut on_accepted = |outcome_at: &dyn Fn(usize) -> Option<StoreOutcome>| {
@@ -115,7 +115,7 @@ impl Sends {
         }
 
         if !losers.is_empty() {
-            Box::pin(self.repairer.discard(stream, &losers)).await;
+            Box::pin(self.ctx.repairer.discard(stream, &losers)).await;
         }
     }
 
@@ -135,9 +135,9 @@ impl Sends {
                 }
 
                 let ids: Vec<KeyedId> = conflicts.keys().copied().collect();
-                let mut confirmed = self.repairer.stored_on_majority(stream, &ids).await;
+                let mut confirmed = self.ctx.repairer.stored_on_majority(stream, &ids).await;
                 if !confirmed.is_empty() && rule_on(Rule::WindowsRequireMajority) {
-                    let taken = self.repairer.keys_taken_on_majority(stream, &conflicts).await;
+                    let taken = self.ctx.repairer.keys_taken_on_majority(stream, &conflicts).await;
                     confirmed.retain(|id| taken.contains(id));
                 }
                 winners.extend(confirmed);

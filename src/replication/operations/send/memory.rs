@@ -27,7 +27,7 @@ impl Sends {
         messages: &[NewMessage],
     ) -> bool {
         let is_limited = |message: &NewMessage| message.ingress() == Ingress::Send;
-        let Some(cell) = self.replica.loaded_cell(stream.generation) else { return false };
+        let Some(cell) = self.ctx.replica.loaded_cell(stream.generation) else { return false };
         let is_recent =
             cell.memory_probed_at.lock().is_some_and(|at| at.elapsed() < PROBE_INTERVAL);
         if is_recent || !messages.iter().any(is_limited) || !rule_on(Rule::SendsProbeLowMemory) {
@@ -36,10 +36,11 @@ impl Sends {
 
         let op = StoreOp { header: stream.header(), envelopes: Vec::new(), closed: DotSet::new() };
         let request = Arc::new(Request::Store(op));
-        let local = self.coordinator.local_vote(request.clone());
+        let local = self.ctx.coordinator.local_vote(request.clone());
         let mut accepted = BTreeSet::new();
         let mut rejected = BTreeSet::new();
-        self.coordinator
+        self.ctx
+            .coordinator
             .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
                 match response {
                     Ok(Response::Rejected(ReplicaError::MemoryLimit)) => _ = rejected.insert(node),
@@ -55,6 +56,6 @@ impl Sends {
             return false;
         }
         // If this replica lacks memory too, it rejects the send itself, but recognizes a duplicate.
-        !rejected.is_empty() && !rejected.contains(&self.replica.node())
+        !rejected.is_empty() && !rejected.contains(&self.ctx.replica.node())
     }
 }

@@ -38,7 +38,7 @@ impl Sends {
     /// Returns the number of rows after which a publish of `count` messages is split.
     pub(super) fn part_rows_max(&self, stream: &StreamRef, routes: &Routes, count: usize) -> usize {
         let is_paced = count * routes.subscriptions().filters.len() > LARGE_WRITE_ROWS
-            && paced_owner(self.replica.catalog(), stream).is_some();
+            && paced_owner(self.ctx.replica.catalog(), stream).is_some();
         if is_paced { LARGE_WRITE_ROWS } else { FAN_OUT_ROWS_MAX }
     }
 
@@ -55,7 +55,7 @@ impl Sends {
         if is_small || !messages.iter().copied().any(is_from_client) {
             return None;
         }
-        let owner = paced_owner(self.replica.catalog(), stream)?;
+        let owner = paced_owner(self.ctx.replica.catalog(), stream)?;
         if rows >= LARGE_WRITE_ROWS || bytes >= LARGE_WRITE_BYTES {
             return Some((owner, Pace::WithPause));
         }
@@ -67,7 +67,7 @@ impl Sends {
     pub(super) async fn throttle(&self, stream: &StreamRef, messages: &[NewMessage]) {
         if let Some(is_saturated) = self.saturation_probe.get()
             && messages.iter().all(can_wait)
-            && let Some(cell) = self.replica.loaded_cell(stream.generation)
+            && let Some(cell) = self.ctx.replica.loaded_cell(stream.generation)
         {
             let timeout = stream.deadline.remaining() / 4;
             cell.send_throttle.admit(timeout, is_saturated, || cell.inspect(backlog)).await;

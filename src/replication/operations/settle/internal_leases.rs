@@ -2,13 +2,12 @@
 //! messages [MaintenanceRequiresLease].
 
 use super::{Settlements, unleased_item};
-use crate::operations::disk_reader::{DiskReader, Payload};
-use crate::operations::forward::{Forwarder, calls};
+use crate::operations::Context;
+use crate::operations::disk_reader::Payload;
+use crate::operations::forward::calls;
 use crate::operations::lease_payloads::with_payloads;
-use crate::quorum::coordinator::{Coordinator, QuorumRequest, StreamRef};
+use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::quorum::routing::Route;
-use crate::repair::Repairer;
-use crate::replica::Replica;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,30 +55,13 @@ struct LeaseRound {
 
 /// Leases messages to the broker itself.
 pub(crate) struct InternalLeases {
-    coordinator: Arc<Coordinator>,
-    replica: Arc<Replica>,
-    repairer: Arc<Repairer>,
-    forwarder: Arc<Forwarder>,
-    disk_reader: Arc<DiskReader>,
+    ctx: Context,
     settlements: Arc<Settlements>,
 }
 
 impl InternalLeases {
-    pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
-        repairer: &Arc<Repairer>,
-        forwarder: &Arc<Forwarder>,
-        disk_reader: &Arc<DiskReader>,
-        settlements: &Arc<Settlements>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            coordinator: coordinator.clone(),
-            replica: coordinator.replica().clone(),
-            repairer: repairer.clone(),
-            forwarder: forwarder.clone(),
-            disk_reader: disk_reader.clone(),
-            settlements: settlements.clone(),
-        })
+    pub(crate) fn new(ctx: &Context, settlements: &Arc<Settlements>) -> Arc<Self> {
+        Arc::new(Self { ctx: ctx.clone(), settlements: settlements.clone() })
     }
 
     /// Dead-letters messages that have failed too often, and returns how many.
@@ -90,7 +72,7 @@ impl InternalLeases {
         reader: SubscriptionId,
     ) -> Result<u64, ReplicaError> {
         let _lock = cell.dead_letter_lock.lock().await;
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let exhausted = replica
             .decide(cell, reader, |state, _| state.exhausted_positions(reader, BATCH_MESSAGES));
         let leases = self.lease_internal(stream, reader, exhausted, Purpose::DeadLetter).await?;
@@ -166,7 +148,7 @@ impl InternalLeases {
         // A replica accepts a payload only after its predecessors.
         undecided.sort_unstable();
         let payloads =
-            self.disk_reader.read_payloads(stream, undecided.clone(), PULL_BYTES_MAX).await;
+            self.ctx.disk_reader.read_payloads(stream, undecided.clone(), PULL_BYTES_MAX).await;
         self.lease_round(stream, reader, &undecided, &payloads, purpose).await
     }
 
@@ -180,8 +162,8 @@ impl InternalLeases {
         mut messages: Vec<(Position, u64)>,
     ) {
         messages.retain(|(_, left_ms)| *left_ms >= POSTPONE_MS_MIN);
-        let Some(cell) = self.replica.loaded_cell(stream.generation) else { return };
-        self.replica.decide(&cell, reader, |state, now_ms| {
+        let Some(cell) = self.ctx.replica.loaded_cell(stream.generation) else { return };
+        self.ctx.replica.decide(&cell, reader, |state, now_ms| {
             for (position, left_ms) in messages {
                 let until_ms = now_ms + left_ms.min(POSTPONE_MS_MAX);
                 state.postpone_expiry(reader, position, until_ms, now_ms);
@@ -204,7 +186,7 @@ impl InternalLeases {
         let attempt = |stream| async move {
             self.lease_for_move_in_view(&stream, reader, positions.clone()).await
         };
-        self.coordinator.follow_layout(stream, attempt).await
+        self.ctx.coordinator.follow_layout(stream, attempt).await
     }
 
     async fn lease_for_move_in_view(
@@ -214,8 +196,9 @@ impl InternalLeases {
         positions: Vec<Position>,
     ) -> Result<Vec<SettleItem>, ReplicaError> {
         let call = || calls::lease_for_move(stream, reader, positions.clone());
-        if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
-            && let Some(result) = self.forwarder.forward(nodes, stream, call).await.into_result()
+        if let Route::Remote(nodes) = self.ctx.coordinator.route_to_dispatcher(stream)
+            && let Some(result) =
+                self.ctx.forwarder.forward(nodes, stream, call).await.into_result()
         {
             return result;
         }
@@ -239,12 +222,12 @@ impl InternalLeases {
     ) -> Result<(), ReplicaError> {
         let mut undecided = self.move_round(stream, reader, positions, &[], won).await?;
 
-        let mut layout_retry = self.coordinator.layout_retry();
+        let mut layout_retry = self.ctx.coordinator.layout_retry();
         let mut retries = 0;
         while !undecided.is_empty() {
-            let stream = &*self.coordinator.with_current_view(stream);
+            let stream = &*self.ctx.coordinator.with_current_view(stream);
             if retries >= MOVE_RETRIES_MAX && layout_retry.next_round(stream).await.is_none() {
-                if self.coordinator.is_layout_changing(stream) {
+                if self.ctx.coordinator.is_layout_changing(stream) {
                     return Err(ReplicaError::ViewChanged);
                 }
                 break;
@@ -255,7 +238,7 @@ impl InternalLeases {
             let mut rest = std::mem::take(&mut undecided);
             while !rest.is_empty() {
                 let payloads =
-                    self.disk_reader.read_payloads(stream, rest.clone(), PULL_BYTES_MAX).await;
+                    self.ctx.disk_reader.read_payloads(stream, rest.clone(), PULL_BYTES_MAX).await;
                 let count =
                     payloads.iter().take_while(|it| !matches!(it, Payload::Skipped)).count();
                 if count == 0 {
@@ -274,12 +257,12 @@ impl InternalLeases {
         stream: &StreamRef,
         positions: &[Position],
     ) -> Result<(), ReplicaError> {
-        let cell = self.replica.cell(stream.generation).await?;
+        let cell = self.ctx.replica.cell(stream.generation).await?;
         if cell.inspect(|state| positions.iter().all(|at| state.is_known(at.1))) {
             return Ok(());
         }
 
-        let sync = Box::pin(self.repairer.sync_with_quorum(stream, Instant::now()));
+        let sync = Box::pin(self.ctx.repairer.sync_with_quorum(stream, Instant::now()));
         let is_synced = timeout(stream.deadline.remaining(), sync).await == Ok(true);
         is_synced.then_some(()).ok_or(ReplicaError::Behind)
     }
@@ -299,7 +282,7 @@ impl InternalLeases {
         let will_retry = if round.has_quorum {
             !round.undecided.is_empty()
         } else {
-            self.coordinator.is_layout_changing(stream)
+            self.ctx.coordinator.is_layout_changing(stream)
         };
         if will_retry {
             self.withdraw_before_retry(stream, reader, round.lost).await;
@@ -337,7 +320,7 @@ impl InternalLeases {
         positions: &[Position],
         purpose: Purpose,
     ) -> LeaseOp {
-        let replica = &self.replica;
+        let replica = &self.ctx.replica;
         let (counter, failures) = replica.with_state(cell, |state, now_ms| {
             let failures =
                 positions.iter().map(|(_, dot)| state.failures(reader, *dot, now_ms)).collect();
@@ -347,7 +330,7 @@ impl InternalLeases {
         LeaseOp {
             header: stream.header(),
             reader,
-            requester: RequesterId::random(self.coordinator.rng()),
+            requester: RequesterId::random(self.ctx.coordinator.rng()),
             holder: "".into(),
             purpose,
             counter,
@@ -367,8 +350,8 @@ impl InternalLeases {
         payloads: &[Payload],
         purpose: Purpose,
     ) -> Result<LeaseRound, ReplicaError> {
-        let stream = &*self.coordinator.with_current_view(stream);
-        let cell = self.replica.cell(stream.generation).await?;
+        let stream = &*self.ctx.coordinator.with_current_view(stream);
+        let cell = self.ctx.replica.cell(stream.generation).await?;
         let op = self.new_lease_op(&cell, stream, reader, positions, purpose);
         let LeaseOp { requester, counter, .. } = op;
         let request = lease_call(&cell, op, payloads);
@@ -388,8 +371,9 @@ impl InternalLeases {
         // New replicas may have copied a lease without its release, so only the old ones count.
         let mut unavailable = vec![Tally::new(stream.view.old_set_only()); positions.len()];
 
-        let local = self.coordinator.local_vote(request.request.clone());
-        self.coordinator
+        let local = self.ctx.coordinator.local_vote(request.request.clone());
+        self.ctx
+            .coordinator
             .broadcast(stream, request, local, |node, response| {
                 if let Ok(Response::Leased(votes)) = response {
                     voters.record_yes(node);

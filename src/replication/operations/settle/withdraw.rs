@@ -55,7 +55,7 @@ impl Drop for WithdrawGuard {
         let settlements = self.settlements.clone();
         let stream = self.stream.clone();
         let reader = self.reader;
-        self.settlements.replica.spawn().task(Box::pin(async move {
+        self.settlements.ctx.replica.spawn().task(Box::pin(async move {
             settlements.withdraw_request(&stream, reader, requester).await;
         }));
     }
@@ -76,7 +76,7 @@ impl Settlements {
             let stream = &stream.with_new_deadline();
             let request = Request::Withdraw(stream.header(), reader, requester);
             let accept = |response| matches!(response, Response::BallotsRejected(_));
-            let (tally, _) = self.coordinator.poll(stream, request, accept).await;
+            let (tally, _) = self.ctx.coordinator.poll(stream, request, accept).await;
             if tally.has_quorum() {
                 return;
             }
@@ -129,7 +129,7 @@ impl Settlements {
         }
         let settlements = self.clone();
         let stream = stream.clone();
-        self.replica.spawn().task(Box::pin(async move {
+        self.ctx.replica.spawn().task(Box::pin(async move {
             settlements.withdraw_with_retry(&stream, reader, items).await;
         }));
     }
