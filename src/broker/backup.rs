@@ -66,9 +66,6 @@ impl Backups {
     }
 
     /// Notes that the caller has written a complete backup, so that an alert can detect an old one.
-    ///
-    /// # Errors
-    /// `Forbidden`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn record_completion(&self, caller: &Caller) -> BrokerResult<()> {
         self.ctx.access.confirm_admin(caller).await?;

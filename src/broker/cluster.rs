@@ -184,9 +184,6 @@ impl ClusterControl {
     }
 
     /// Lists this node's background tasks by name. Requires an administrator.
-    ///
-    /// # Errors
-    /// `Forbidden`.
     #[boxed]
     pub async fn list_tasks(&self, caller: &Caller) -> BrokerResult<Page<(String, TaskState)>> {
         self.ctx.access.confirm_admin(caller).await?;

@@ -47,10 +47,6 @@ impl Lockouts {
 
     /// Disables a user, revokes its password, sessions and API keys, and suspends its background
     /// work, all in one write. Once this returns, it applies on every node.
-    ///
-    /// # Errors
-    /// `Forbidden`, `UserNotFound`, `Invalid`, `SelfLockout`, `LastAdmin`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn lock_out(&self, caller: &Caller, username: &str) -> BrokerResult<Lockout> {
         let account = self.resolve_account(caller, username).await?;

@@ -63,10 +63,6 @@ impl MoveTasks {
     /// Starts a task that moves the messages of the queue `from` to the queue `to`, or returns each
     /// dead letter to its source if `to` is `None`. The task needs the permissions of a move or
     /// redrive for as long as it runs.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`, `TokenNotAllowed`, `Draining`, `MoveTaskRunning`,
-    /// `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn start_move_task(
         &self,
@@ -138,9 +134,6 @@ impl MoveTasks {
     }
 
     /// Returns a queue's most recent tasks, newest first.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn list_move_tasks(
         &self,
@@ -165,10 +158,6 @@ impl MoveTasks {
 
     /// Cancels a task unless it has ended, and returns it. Once this returns, no node starts
     /// another batch.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`, `MoveTaskNotFound`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn cancel_move_task(
         &self,
@@ -197,9 +186,6 @@ impl MoveTasks {
     }
 
     /// Returns whether a queue is the dead-letter queue of any queue or subscription.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn is_dead_letter_queue(&self, caller: &Caller, queue: &str) -> BrokerResult<bool> {
         let owner = self.moves.resolve_move_source(caller, queue).await?.owner;

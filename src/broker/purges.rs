@@ -72,9 +72,6 @@ impl Purges {
     /// Deletes every message whose send was confirmed before this call. Messages sent after the
     /// call are not affected. A purge that is reported as running finishes in the background,
     /// whichever nodes fail.
-    ///
-    /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn purge(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<PurgeReport> {
         let started = Instant::now();

@@ -151,10 +151,6 @@ impl Schedules {
 
     /// Creates a schedule whose sender is the caller. If it exists, checks that the given settings
     /// match instead. Returns whether the schedule was created.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `Forbidden`, `TokenNotAllowed`, `Draining`,
-    /// `ConfigConflict`, `QuotaExceeded`, `UserQuotaExceeded`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn put_schedule(
         &self,
@@ -208,10 +204,6 @@ impl Schedules {
     }
 
     /// Returns a schedule.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `ScheduleNotFound`, `Forbidden`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn get_schedule(
         &self,
@@ -227,9 +219,6 @@ impl Schedules {
     }
 
     /// Lists the schedules of a queue or topic without their messages, sorted by name.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `Forbidden`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn list_schedules(
         &self,
@@ -250,9 +239,6 @@ impl Schedules {
     /// Sends a schedule's message once, in the caller's name. This is not a tick: it affects neither
     /// the next tick nor the last outcome. Fails if the schedule awaits review or its sender is
     /// disabled.
-    ///
-    /// # Errors
-    /// Those of [`Self::get_schedule`] and of [`Producer::send`].
     #[boxed]
     pub async fn run_schedule(
         &self,
@@ -308,10 +294,6 @@ impl Schedules {
 
     /// Changes a schedule. Unless the change only pauses or resumes it, the caller becomes its
     /// sender. Once this returns, every later tick uses the new settings.
-    ///
-    /// # Errors
-    /// Those of [`Self::put_schedule`] other than `ConfigConflict`, and `ScheduleNotFound` and
-    /// `PreconditionFailed`.
     #[boxed]
     pub async fn update_schedule(
         &self,
@@ -388,9 +370,6 @@ impl Schedules {
     }
 
     /// Deletes a schedule. Once this returns, no later tick is sent.
-    ///
-    /// # Errors
-    /// Those of [`Self::get_schedule`], and `PreconditionFailed` and `Overloaded`.
     #[boxed]
     pub async fn delete_schedule(
         &self,

@@ -273,9 +273,6 @@ impl StatsCollector {
 
     /// Returns one sample per completed step, oldest first, covering the last hour or the node's
     /// uptime if that is shorter.
-    ///
-    /// # Errors
-    /// Returns `Overloaded`, or the error from looking up the queue, topic or subscription.
     #[boxed]
     pub async fn history(
         self: &Arc<Self>,

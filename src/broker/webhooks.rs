@@ -198,11 +198,6 @@ impl Webhooks {
     /// Creates or replaces a webhook, which then receives with the caller's permissions. A new URL
     /// must answer a challenge first. Once this returns, the previous settings apply to no further
     /// message [WebhooksUseCurrentRecord].
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `SubscriptionNotFound`, `Forbidden`, `NotOwner`,
-    /// `TokenNotAllowed`, `WebhooksDisabled`, `DeliversToQueue`, `QuotaExceeded`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn put_webhook(
         &self,
@@ -295,10 +290,6 @@ impl Webhooks {
     }
 
     /// Returns a webhook, without its secret.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `SubscriptionNotFound`, `WebhookNotFound`,
-    /// `Forbidden`, `NotOwner`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn get_webhook(
         &self,
@@ -315,9 +306,6 @@ impl Webhooks {
 
     /// Deletes a webhook. Once this returns, no further message is pushed
     /// [WebhooksUseCurrentRecord].
-    ///
-    /// # Errors
-    /// Those of [`Self::get_webhook`], and `Overloaded`.
     #[boxed]
     pub async fn delete_webhook(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<()> {
         let keys = source.keys()?;

@@ -70,9 +70,6 @@ impl Credentials {
     }
 
     /// Lists a user's sessions, oldest first. Expired and revoked sessions are omitted.
-    ///
-    /// # Errors
-    /// `Forbidden`, `UserNotFound`, `Invalid`.
     #[boxed]
     pub async fn list_sessions(
         &self,
@@ -98,9 +95,6 @@ impl Credentials {
 
     /// Lists a user's API keys, oldest first. Expired and revoked keys are omitted. The keys of a
     /// disabled user are listed, because they work again once the user is enabled.
-    ///
-    /// # Errors
-    /// `Forbidden`, `UserNotFound`, `Invalid`.
     #[boxed]
     pub async fn list_api_keys(
         &self,
@@ -127,8 +121,7 @@ impl Credentials {
     /// Revokes one of a user's sessions. Once this returns, no node accepts it.
     ///
     /// # Errors
-    /// `Forbidden`, `UserNotFound`, `SessionNotFound` (also for another user's session),
-    /// `Overloaded`, `NotEnoughReplicas`.
+    /// Another user's session is reported as `SessionNotFound`.
     #[boxed]
     pub async fn delete_session(
         &self,
@@ -154,8 +147,7 @@ impl Credentials {
     /// Deletes one of a user's API keys. Once this returns, no node accepts it.
     ///
     /// # Errors
-    /// `Forbidden`, `UserNotFound`, `ApiKeyNotFound` (also for another user's key), `Overloaded`,
-    /// `NotEnoughReplicas`.
+    /// Another user's key is reported as `ApiKeyNotFound`.
     #[boxed]
     pub async fn delete_api_key(
         &self,
@@ -180,9 +172,6 @@ impl Credentials {
 
     /// Revokes all of a user's sessions, including the one that made this request. Once this
     /// returns, no node accepts them.
-    ///
-    /// # Errors
-    /// `Forbidden`, `UserNotFound`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn delete_all_sessions(&self, caller: &Caller, username: &str) -> BrokerResult<()> {
         let raise = |user: &mut User| {
@@ -197,9 +186,6 @@ impl Credentials {
     /// Deletes all of a user's API keys, including the one that made this request. Once this
     /// returns, no node accepts them. If the caller is an administrator, this also suspends the
     /// user's background work. Returns whether it did.
-    ///
-    /// # Errors
-    /// `Forbidden`, `UserNotFound`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn delete_all_api_keys(&self, caller: &Caller, username: &str) -> BrokerResult<bool> {
         let (_, holder) = self.resolve_holder(caller, username).await?;
@@ -258,9 +244,6 @@ impl Credentials {
 
     /// Deletes at most 500 expired or orphaned sessions and API keys, and returns the count. Also
     /// promotes the first administrator if a crash interrupted the promotion.
-    ///
-    /// # Errors
-    /// `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn sweep(&self) -> BrokerResult<usize> {
         self.users.promote_first_admin().await?;

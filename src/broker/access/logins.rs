@@ -167,9 +167,6 @@ impl LoginLimiter {
 
     /// Starts an attempt if the failures and the pending attempts together are below the limits.
     /// The decision does not depend on the password.
-    ///
-    /// # Errors
-    /// `RateLimited`.
     pub(super) fn begin(
         &self,
         name: UserName,
@@ -199,9 +196,6 @@ impl LoginLimiter {
     /// Rejects a login if the username has reached its failure limit, either for this address or
     /// across all addresses. The second limit does not apply to an address from which the user has
     /// logged in before, so an attacker cannot lock the user out.
-    ///
-    /// # Errors
-    /// `RateLimited`.
     fn check(&self, name: &UserName, address: IpAddr) -> BrokerResult<()> {
         self.check_pending(name, address, 0, 0)
     }

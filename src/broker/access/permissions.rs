@@ -246,9 +246,6 @@ impl Access {
     /// polls and connections use this [LongPollsAreReauthorized]. Unlike
     /// [`Self::is_credential_valid`], it queries the acceptors if this node may have missed a
     /// revocation [CachedRecordsExpire].
-    ///
-    /// # Errors
-    /// `Unauthenticated`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn revalidate(&self, caller: &Caller) -> BrokerResult<()> {
         self.refresh_credential(caller).await?;

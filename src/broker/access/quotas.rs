@@ -77,9 +77,6 @@ impl Access {
     }
 
     /// Counts a request against the caller's requests-per-second quota.
-    ///
-    /// # Errors
-    /// `UserQuotaExceeded`.
     pub fn count_request(&self, caller: &Caller) -> BrokerResult<()> {
         let Some(user) = self.user_quotas(caller.user) else { return Ok(()) };
         let Some(limit) = Quota::RequestsPerSecond.limit_in(&user.quotas) else { return Ok(()) };

@@ -165,10 +165,6 @@ impl Users {
 
     /// Creates a user. Unless an administrator is configured, the first user to register locally on
     /// a node becomes the administrator.
-    ///
-    /// # Errors
-    /// `RegistrationClosed`, `RateLimited` (per address), `Invalid`, `AlreadyExists`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[inline]
     pub async fn register(
         &self,
@@ -182,9 +178,6 @@ impl Users {
 
     /// Like [`Self::register`], but accepts a setup token, which lets the first administrator
     /// register from any address.
-    ///
-    /// # Errors
-    /// The errors of [`Self::register`], and `SetupTokenRejected`.
     #[boxed]
     pub async fn register_with_token(
         &self,
@@ -240,7 +233,7 @@ impl Users {
     /// caller.
     ///
     /// # Errors
-    /// `Forbidden` (whether or not the other user exists), `Invalid`, `UserNotFound`.
+    /// `Forbidden` does not reveal whether the other user exists.
     #[boxed]
     pub async fn get_user(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<User>> {
         let (name, record) = self.ctx.access.resolve_user(caller, name, None).await?;
@@ -248,9 +241,6 @@ impl Users {
     }
 
     /// Lists the users whose names start with `prefix`, ordered by name. Requires an administrator.
-    ///
-    /// # Errors
-    /// `Forbidden`, `Invalid`.
     #[boxed]
     pub async fn list_users(
         &self,
@@ -285,8 +275,7 @@ impl Users {
     /// password change also revokes API keys, unless `keep_api_keys` is set.
     ///
     /// # Errors
-    /// `Forbidden`, `LastAdmin` (for demoting or disabling the last administrator), `UserNotFound`,
-    /// `Invalid`, `PreconditionFailed`, `RateLimited`, `Overloaded`, `NotEnoughReplicas`.
+    /// Returns `LastAdmin` for demoting or disabling the last administrator.
     #[boxed]
     pub async fn update_user(
         &self,

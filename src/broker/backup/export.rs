@@ -51,9 +51,6 @@ struct Export<'a> {
 impl Backups {
     /// Returns a page of definitions and the cursor of the next one. Together, the pages contain
     /// everything that existed before the first call and still does.
-    ///
-    /// # Errors
-    /// `Forbidden`, `TokenNotAllowed`, `Invalid`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn export_definitions(
         &self,

@@ -137,10 +137,6 @@ fn declared_keys(definitions: &Definitions) -> BTreeSet<RecordKey> {
 
 impl Backups {
     /// Creates and updates what `definitions` describes. Deletes nothing. No quota applies.
-    ///
-    /// # Errors
-    /// `Forbidden`, `TokenNotAllowed`, `Invalid`, `QuotaExceeded`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn import_definitions(
         &self,

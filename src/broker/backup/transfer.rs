@@ -75,9 +75,6 @@ impl Backups {
     /// them. Together, the pages contain every message that was stored before the first call and
     /// still is. With `moved_since_ms`, they contain at least those that were moved or redriven
     /// since then, to this stream or to one that dead-lettered them to it.
-    ///
-    /// # Errors
-    /// `Forbidden`, `Invalid`, `QueueNotFound`, `TopicNotFound`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn export_messages(
         &self,
@@ -140,9 +137,6 @@ impl Backups {
 
     /// Stores exported messages, regardless of quotas and of `max_message_bytes`. The message at
     /// `first_index` and each following one are stored only once per `restore_id`.
-    ///
-    /// # Errors
-    /// Those of [`Self::export_messages`], and `QuotaExceeded`.
     #[boxed]
     pub async fn import_messages(
         &self,

@@ -98,9 +98,6 @@ pub struct LayoutState {
 
 impl ClusterControl {
     /// Returns the active layout. Requires an administrator.
-    ///
-    /// # Errors
-    /// `Forbidden`.
     #[boxed]
     pub async fn layout(&self, caller: &Caller) -> BrokerResult<LayoutState> {
         self.ctx.access.confirm_admin(caller).await?;
@@ -115,9 +112,6 @@ impl ClusterControl {
     /// Requests a layout change. Requires an administrator. Nodes that gain replicas copy them in
     /// the background, and the change completes once all have finished. Repeating a request has no
     /// effect.
-    ///
-    /// # Errors
-    /// `Forbidden`, `Invalid`, `LayoutChangeInProgress`, `WouldLoseData`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn change_layout(
         &self,

@@ -32,9 +32,6 @@ impl ClusterControl {
     }
 
     /// Deletes the loss reports of all nodes that are known to have any. Requires an administrator.
-    ///
-    /// # Errors
-    /// `Forbidden`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn clear_losses(&self, caller: &Caller) -> BrokerResult<()> {
         self.ctx.access.confirm_admin(caller).await?;

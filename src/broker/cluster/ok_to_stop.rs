@@ -30,9 +30,6 @@ pub struct StopImpact {
 impl ClusterControl {
     /// Returns what would be unavailable if `node` stopped now. Requires an administrator. Waits up
     /// to two seconds for the other members to respond.
-    ///
-    /// # Errors
-    /// `Forbidden`, or `NodeNotFound`.
     #[boxed]
     pub async fn stop_impact(&self, caller: &Caller, node: NodeId) -> BrokerResult<StopImpact> {
         self.ctx.access.confirm_admin(caller).await?;

@@ -38,9 +38,6 @@ pub struct Upgrade {
 impl ClusterControl {
     /// Raises the format level to the highest one that any member supports, and waits until every
     /// member has persisted it. Requires an administrator. Repeating a request has no effect.
-    ///
-    /// # Errors
-    /// `Forbidden`, `UpgradeBlocked`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn upgrade(&self, caller: &Caller) -> BrokerResult<Upgrade> {
         self.ctx.access.confirm_admin(caller).await?;

@@ -75,9 +75,6 @@ impl<'a> StoredGrant<'a> {
 impl Lockouts {
     /// Lists the grants that were made by a user, to that user, or on that user's queues and topics,
     /// sorted by kind and name.
-    ///
-    /// # Errors
-    /// `Forbidden`, `UserNotFound`, `Invalid`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn list_related_grants(
         &self,

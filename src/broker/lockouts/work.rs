@@ -92,9 +92,6 @@ fn creator_mut(value: &mut Value, kind: WorkKind) -> Option<&mut TaskCreator> {
 impl Lockouts {
     /// Lists the work that runs in a user's name on any owner's queues and topics, sorted by
     /// resource, and then the dead-letter routes that the user may have set.
-    ///
-    /// # Errors
-    /// `Forbidden`, `UserNotFound`, `Invalid`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn list_work(
         &self,
@@ -110,10 +107,6 @@ impl Lockouts {
 
     /// Resumes one item, unless it is not suspended. If its credential was revoked, it continues
     /// with the stored permissions of its user.
-    ///
-    /// # Errors
-    /// `Forbidden`, `UserNotFound`, `WorkNotFound`, `UserDisabled`, `Invalid`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn resume_work(
         &self,

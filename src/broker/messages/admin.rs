@@ -79,10 +79,6 @@ impl MessageAdmin {
 
     /// Changes the delivery time of a message that is not due yet. The message keeps its id, its
     /// failure count and its position in its group.
-    ///
-    /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `NotDelayed`, `Invalid`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn reschedule(
         &self,
@@ -147,8 +143,7 @@ impl MessageAdmin {
     /// succeeds.
     ///
     /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if `id` is not valid for this source,
-    /// `Overloaded`, `NotEnoughReplicas`.
+    /// Returns `MessageNotFound` if `id` is not valid for this source.
     #[boxed]
     pub async fn delete_message(
         &self,
@@ -177,8 +172,7 @@ impl MessageAdmin {
     /// positions. A selected message that is not retrying is skipped.
     ///
     /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if an id is not valid for this source,
-    /// `Overloaded`, `NotEnoughReplicas`.
+    /// Returns `MessageNotFound` if an id is not valid for this source.
     #[boxed]
     pub async fn retry(
         &self,
@@ -233,8 +227,7 @@ impl MessageAdmin {
     /// other release [ForceReleaseRequiresMajority].
     ///
     /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if `id` is not valid for this source,
-    /// `NotLeased`, `Overloaded`, `NotEnoughReplicas`.
+    /// Returns `MessageNotFound` if `id` is not valid for this source.
     #[boxed]
     pub async fn force_release(
         &self,

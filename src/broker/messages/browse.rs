@@ -72,9 +72,6 @@ impl Browsing {
     }
 
     /// Lists messages in dispatch order without changing them, optionally filtered by state.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`, `Overloaded`.
     #[boxed]
     pub async fn browse(
         &self,
@@ -124,9 +121,6 @@ impl Browsing {
     }
 
     /// Returns one message without changing it.
-    ///
-    /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`.
     #[boxed]
     pub async fn get_message(
         &self,

@@ -142,10 +142,6 @@ impl Moves {
     }
 
     /// Moves messages to another queue, where they get new ids and a failure count of 0.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`,
-    /// `NotEnoughReplicas`, and the errors of a send.
     #[boxed]
     pub async fn move_messages(
         &self,

@@ -30,9 +30,6 @@ impl ErrorTranslator {
     }
 
     /// Translates the error in the result of a replica request.
-    ///
-    /// # Errors
-    /// Returns the client error that corresponds to the replica error.
     pub(crate) async fn translate_result<T>(
         &self,
         address: &Address,

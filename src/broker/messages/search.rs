@@ -200,9 +200,6 @@ impl Searches {
     }
 
     /// Returns the next page of a search. Every page is authorized on its own.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn search(
         &self,

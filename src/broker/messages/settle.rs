@@ -613,8 +613,7 @@ impl Settler {
     /// Returns the queue or subscription that a receipt belongs to.
     ///
     /// # Errors
-    /// `InvalidReceipt` if the string is not a receipt, `QueueNotFound`, `SubscriptionNotFound`,
-    /// `NotEnoughReplicas`.
+    /// Returns `InvalidReceipt` if the string is not a receipt.
     #[boxed]
     pub async fn receipt_source(&self, receipt: &str) -> BrokerResult<SourceName> {
         let receipt =

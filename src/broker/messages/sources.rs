@@ -217,9 +217,6 @@ impl Sources {
 
     /// Resolves a source and checks that the caller has `permission` on it. A creator who lost the
     /// subscribe permission cannot browse the subscription.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`, `NotEnoughReplicas`.
     pub(crate) async fn resolve_source(
         &self,
         caller: &Caller,

@@ -123,9 +123,6 @@ impl MessageStats {
     }
 
     /// Returns the stats of a queue. The caller must already be authorized.
-    ///
-    /// # Errors
-    /// `QueueNotFound`, `Overloaded`.
     #[boxed]
     pub async fn queue_stats(&self, entry: &Entry<Queue>) -> BrokerResult<QueueStats> {
         let stream = self.lookup.stream_ref(&entry.record, &entry.value)?;
@@ -155,9 +152,6 @@ impl MessageStats {
     }
 
     /// Returns the stats of a subscription. The caller must already be authorized.
-    ///
-    /// # Errors
-    /// `TopicNotFound`, `Overloaded`.
     #[boxed]
     pub async fn subscription_stats(
         &self,
@@ -172,9 +166,6 @@ impl MessageStats {
 
     /// Returns the stats of a topic, counting each message once. The caller must already be
     /// authorized.
-    ///
-    /// # Errors
-    /// `TopicNotFound`, `Overloaded`.
     #[boxed]
     pub async fn topic_stats(&self, entry: &Entry<Topic>) -> BrokerResult<TopicStats> {
         let stream = self.lookup.stream_ref(&entry.record, &entry.value)?;

@@ -101,8 +101,8 @@ impl Deletions {
     /// Deletes a queue.
     ///
     /// # Errors
-    /// Returns a [`BrokerError`]. `NotEnoughReplicas` with an unknown outcome means that the
-    /// deletion has started and will be completed.
+    /// `NotEnoughReplicas` with an unknown outcome means that the deletion has started and will be
+    /// completed.
     #[boxed]
     pub async fn delete_queue(
         &self,
@@ -118,8 +118,8 @@ impl Deletions {
     /// if any message remains, including a kept one.
     ///
     /// # Errors
-    /// Returns a [`BrokerError`]. `NotEnoughReplicas` with an unknown outcome means that the
-    /// deletion has started and will be completed.
+    /// `NotEnoughReplicas` with an unknown outcome means that the deletion has started and will be
+    /// completed.
     #[boxed]
     pub async fn delete_topic(
         &self,

@@ -54,9 +54,6 @@ impl Grants {
 
     /// Lists a queue's grants and the pattern grants that match it, sorted by grantee name. The
     /// caller must be the owner or an administrator.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `NotOwner`.
     #[boxed]
     pub async fn list_grants(
         &self,
@@ -70,9 +67,6 @@ impl Grants {
 
     /// Lists a topic's grants and the pattern grants that match it, sorted by grantee name. The
     /// caller must be the owner or an administrator.
-    ///
-    /// # Errors
-    /// `Invalid`, `TopicNotFound`, `NotOwner`.
     #[boxed]
     pub async fn list_topic_grants(
         &self,
@@ -85,10 +79,6 @@ impl Grants {
     }
 
     /// Grants permissions on a queue to a user, or to everyone (`*`), replacing any previous grant.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `UserNotFound`, `NotOwner`, `QuotaExceeded`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn put_grant(
         &self,
@@ -101,9 +91,6 @@ impl Grants {
     }
 
     /// Grants permissions on a topic to a user, or to everyone (`*`), replacing any previous grant.
-    ///
-    /// # Errors
-    /// Same as [`Self::put_grant`], with `TopicNotFound` instead of `QueueNotFound`.
     #[boxed]
     pub async fn put_topic_grant(
         &self,
@@ -117,9 +104,6 @@ impl Grants {
 
     /// Deletes the grant of a user, or of everyone (`*`), on a queue. Succeeds even if there is no
     /// such grant.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `UserNotFound`, `NotOwner`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn delete_grant(
         &self,
@@ -132,9 +116,6 @@ impl Grants {
 
     /// Deletes the grant of a user, or of everyone (`*`), on a topic. Succeeds even if there is no
     /// such grant.
-    ///
-    /// # Errors
-    /// Same as [`Self::delete_grant`], with `TopicNotFound` instead of `QueueNotFound`.
     #[boxed]
     pub async fn delete_topic_grant(
         &self,

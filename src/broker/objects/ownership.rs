@@ -76,10 +76,8 @@ impl Ownership {
     /// invalid because they refer to its id.
     ///
     /// # Errors
-    /// `LastAdmin`, `Forbidden` (also when a non-administrator requests a transfer),
-    /// `UserNotFound`, `UserOwnsResources`, `Invalid`, `QuotaExceeded` (for the new owner),
-    /// `InUse`, `NewOwnerNotFound`, `TokenNotAllowed`, `PreconditionFailed`, `Overloaded`,
-    /// `NotEnoughReplicas`.
+    /// Returns `Forbidden` if a non-administrator requests a transfer. `QuotaExceeded` refers to
+    /// the new owner.
     #[boxed]
     pub async fn delete_user(
         &self,

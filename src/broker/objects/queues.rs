@@ -54,10 +54,6 @@ impl QueueDeclaration {
 impl Objects {
     /// Creates a queue owned by the caller. If the queue exists and the caller may manage it,
     /// checks that the given settings match instead. Returns whether the queue was created.
-    ///
-    /// # Errors
-    /// `Invalid`, `OutOfScope`, `AlreadyExists`, `ConfigConflict`, `Draining`, `QuotaExceeded`,
-    /// `Owner`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn put_queue(
         &self,
@@ -70,9 +66,6 @@ impl Objects {
     }
 
     /// Like [`Self::put_queue`], with tags, other defaults and an expected owner.
-    ///
-    /// # Errors
-    /// The same as [`Self::put_queue`].
     #[boxed]
     pub async fn declare_queue(
         &self,
@@ -125,18 +118,12 @@ impl Objects {
     }
 
     /// Returns a queue if the caller has any permission on it.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`.
     #[boxed]
     pub async fn get_queue(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<Queue>> {
         self.lookup.get_object(caller, name).await
     }
 
     /// Like [`Self::get_queue`], but an error names the permission that the caller will need next.
-    ///
-    /// # Errors
-    /// Same as [`Self::get_queue`].
     #[boxed]
     pub async fn get_queue_for(
         &self,
@@ -149,9 +136,6 @@ impl Objects {
 
     /// Lists the queues on which the caller has any permission, sorted by name. `owner` (a username
     /// or `me`) restricts the list to one owner; an unknown owner yields an empty list.
-    ///
-    /// # Errors
-    /// `Invalid`.
     #[boxed]
     pub async fn list_queues(
         &self,
@@ -166,9 +150,6 @@ impl Objects {
 
     /// Lists the names of the queues whose dead-letter queue is `name`, in order. The caller needs
     /// any permission on that queue, and sees only the sources on which they have one too.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`.
     #[boxed]
     pub async fn list_dead_letter_sources(
         &self,
@@ -203,8 +184,7 @@ impl Objects {
     /// `idle_seconds`.
     ///
     /// # Errors
-    /// `Invalid` (also when changing `ordering` or `replicas`), `QueueNotFound`, `Forbidden`,
-    /// `NotOwner`, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    /// Changing `ordering` or `replicas` is `Invalid`.
     #[boxed]
     pub async fn update_queue(
         &self,

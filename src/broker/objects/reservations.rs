@@ -48,8 +48,7 @@ impl Reservations {
     /// Reserves a prefix for the user called `owner`. Once this returns, every node enforces it.
     ///
     /// # Errors
-    /// `Forbidden`, `Invalid`, `UserNotFound`, `Owner` (if another user has the same prefix),
-    /// `TokenNotAllowed`, `QuotaExceeded`, `Overloaded`, `NotEnoughReplicas`.
+    /// Returns `Owner` if another user has the same prefix.
     #[boxed]
     pub async fn put(
         &self,
@@ -81,9 +80,6 @@ impl Reservations {
     }
 
     /// Deletes the reservation with exactly this pattern. Succeeds even if there is none.
-    ///
-    /// # Errors
-    /// `Forbidden`, `Invalid`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn delete(&self, caller: &Caller, pattern: &NamePattern) -> BrokerResult<()> {
         self.ctx.access.confirm_admin(caller).await?;
@@ -98,9 +94,6 @@ impl Reservations {
     }
 
     /// Lists the reservations, sorted by prefix.
-    ///
-    /// # Errors
-    /// `Forbidden`, `Invalid`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn list(
         &self,

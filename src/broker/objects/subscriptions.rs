@@ -80,10 +80,6 @@ impl Subscriptions {
 
     /// Creates a subscription owned by the caller. If the caller already owns it, checks that the
     /// given settings match instead. Returns whether the subscription was created.
-    ///
-    /// # Errors
-    /// `Invalid`, `OutOfScope`, `TopicNotFound`, `QueueNotFound`, `Forbidden`, `AlreadyExists`,
-    /// `ConfigConflict`, `Draining`, `Owner`, `QuotaExceeded`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn put_subscription(
         &self,
@@ -212,10 +208,6 @@ impl Subscriptions {
     }
 
     /// Returns a subscription. It is visible to its creator and the topic's owner.
-    ///
-    /// # Errors
-    /// `Invalid`, `OutOfScope`, `TopicNotFound`, `SubscriptionNotFound`, `NotOwner`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn get_subscription(
         &self,
@@ -235,9 +227,6 @@ impl Subscriptions {
 
     /// Lists a topic's subscriptions, sorted by name. The topic's owner sees all of them; other
     /// callers see only their own.
-    ///
-    /// # Errors
-    /// `Invalid`, `TopicNotFound`.
     #[boxed]
     pub async fn list_subscriptions(
         &self,
@@ -273,8 +262,7 @@ impl Subscriptions {
     /// administrator.
     ///
     /// # Errors
-    /// `Invalid` (also when changing an immutable setting), `OutOfScope`, `TopicNotFound`,
-    /// `SubscriptionNotFound`, `NotOwner`, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    /// Changing an immutable setting is `Invalid`.
     #[boxed]
     pub async fn update_subscription(
         &self,
@@ -362,9 +350,8 @@ impl Subscriptions {
     /// affected.
     ///
     /// # Errors
-    /// `Invalid`, `OutOfScope`, `TopicNotFound`, `SubscriptionNotFound`, `NotOwner`,
-    /// `PreconditionFailed`, `Overloaded`. `NotEnoughReplicas` with an unknown outcome means that
-    /// the deletion has started and will be completed.
+    /// `NotEnoughReplicas` with an unknown outcome means that the deletion has started and will be
+    /// completed.
     #[boxed]
     pub async fn delete_subscription(
         &self,

@@ -43,10 +43,6 @@ impl TagChange {
 impl Objects {
     /// Sets and removes tags. The change applies to the latest version of the queue, so concurrent
     /// changes to different keys all take effect.
-    ///
-    /// # Errors
-    /// `Invalid`, `QueueNotFound`, `Forbidden`, `PreconditionFailed`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn update_queue_tags(
         &self,
@@ -59,10 +55,6 @@ impl Objects {
     }
 
     /// Like [`Self::update_queue_tags`], for a topic.
-    ///
-    /// # Errors
-    /// `Invalid`, `TopicNotFound`, `Forbidden`, `PreconditionFailed`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn update_topic_tags(
         &self,

@@ -46,10 +46,6 @@ impl TopicDeclaration {
 impl Objects {
     /// Creates a topic owned by the caller. If the topic exists and the caller may manage it,
     /// checks that the given settings match instead. Returns whether the topic was created.
-    ///
-    /// # Errors
-    /// `Invalid`, `OutOfScope`, `AlreadyExists`, `ConfigConflict`, `QuotaExceeded`, `Overloaded`,
-    /// `Owner`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn put_topic(
         &self,
@@ -65,8 +61,7 @@ impl Objects {
     /// permissions.
     ///
     /// # Errors
-    /// Same as [`Self::put_topic`]. Also returns `OutOfScope` if the caller's API key lacks one of
-    /// the permissions.
+    /// Returns `OutOfScope` if the caller's API key lacks one of the permissions.
     #[boxed]
     pub async fn declare_topic(
         &self,
@@ -101,18 +96,12 @@ impl Objects {
     }
 
     /// Returns a topic if the caller has any permission on it.
-    ///
-    /// # Errors
-    /// `Invalid`, `TopicNotFound`, `Forbidden`.
     #[boxed]
     pub async fn get_topic(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<Topic>> {
         self.lookup.get_object(caller, name).await
     }
 
     /// Like [`Self::get_topic`], but an error names the permission that the caller will need next.
-    ///
-    /// # Errors
-    /// Same as [`Self::get_topic`].
     #[boxed]
     pub async fn get_topic_for(
         &self,
@@ -125,9 +114,6 @@ impl Objects {
 
     /// Lists the topics on which the caller has any permission, sorted by name. `owner` (a username
     /// or `me`) restricts the list to one owner; an unknown owner yields an empty list.
-    ///
-    /// # Errors
-    /// `Invalid`.
     #[boxed]
     pub async fn list_topics(
         &self,
@@ -143,8 +129,7 @@ impl Objects {
     /// Updates a topic's mutable settings.
     ///
     /// # Errors
-    /// `Invalid` (also when changing `replicas`), `TopicNotFound`, `Forbidden`,
-    /// `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    /// Changing `replicas` is `Invalid`.
     #[boxed]
     pub async fn update_topic(
         &self,

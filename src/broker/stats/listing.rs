@@ -145,9 +145,6 @@ struct DeadLetterRoutes {
 impl StatsCollector {
     /// Returns a page of the rows visible to the caller. A row whose stats change between two page
     /// requests may appear on both pages or on neither.
-    ///
-    /// # Errors
-    /// `Invalid`, `Overloaded`.
     #[boxed]
     pub async fn list(
         self: &Arc<Self>,

@@ -16,9 +16,6 @@ use tokio::sync::OwnedSemaphorePermit;
 
 impl Authenticator {
     /// Authenticates a username and password, which HTTP Basic sends with every request.
-    ///
-    /// # Errors
-    /// `BadCredentials`, `RateLimited`, `Overloaded`.
     #[inline]
     pub async fn authenticate_basic(
         &self,

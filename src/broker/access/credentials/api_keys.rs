@@ -20,9 +20,6 @@ impl Credentials {
     /// Creates an API key for the caller. If given, `expires_ms` is its wall-clock expiry time and
     /// `scopes` restricts its permissions. The returned token is the key's secret and is shown only
     /// once.
-    ///
-    /// # Errors
-    /// `Invalid`, `QuotaExceeded`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn create_api_key(
         &self,
@@ -36,9 +33,6 @@ impl Credentials {
 
     /// Like [`Self::create_api_key`], but `names`, if given, limits the key to those queues and
     /// topics, and `owner` to those of the user with that name.
-    ///
-    /// # Errors
-    /// Those of [`Self::create_api_key`], and `UserNotFound`.
     #[boxed]
     pub async fn create_limited_api_key(
         &self,

@@ -42,8 +42,7 @@ impl Credentials {
     /// Starts a session. If the user then has more than 100, a background task revokes the oldest.
     ///
     /// # Errors
-    /// `Invalid` (for a lifetime outside 60 s to 30 days), `BadCredentials`, `RateLimited`,
-    /// `Overloaded`, `NotEnoughReplicas`.
+    /// A lifetime outside 60 s to 30 days is `Invalid`.
     #[inline]
     pub async fn log_in(
         &self,
@@ -103,7 +102,7 @@ impl Credentials {
     /// Revokes the caller's current session. Once this returns, no node accepts it.
     ///
     /// # Errors
-    /// `SessionNotFound` (if the caller is not using a session), `Overloaded`, `NotEnoughReplicas`.
+    /// Returns `SessionNotFound` if the caller is not using a session.
     #[boxed]
     pub async fn log_out_current(&self, caller: &Caller) -> BrokerResult<()> {
         let Credential::Session { key, id } = &caller.credential else {
@@ -123,9 +122,6 @@ impl Credentials {
     /// Revokes the oldest sessions of users that have too many, and returns how many. Runs in the
     /// background, not at login, because revocation is slow while nodes are offline
     /// [CachedRecordsExpire].
-    ///
-    /// # Errors
-    /// `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn revoke_excess_sessions(&self) -> BrokerResult<usize> {
         let now_ms = self.ctx.clock.wall_ms();

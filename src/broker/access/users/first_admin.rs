@@ -69,9 +69,6 @@ impl Users {
     /// Creates the configured administrator, once per name. A marker record prevents a user who was
     /// later deleted or demoted from being restored. The password is set only if this call creates
     /// the user.
-    ///
-    /// # Errors
-    /// `Invalid` (for the name or password), `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn ensure_admin(&self, name: &str, password: &str) -> BrokerResult<()> {
         let name = UserName::parse(name)

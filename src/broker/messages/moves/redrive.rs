@@ -18,10 +18,6 @@ use tokio::time::Instant;
 
 impl Moves {
     /// Returns dead letters to the queue or subscription in which they were dead-lettered.
-    ///
-    /// # Errors
-    /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`, `NotEnoughReplicas`, and the
-    /// errors of a send.
     #[boxed]
     pub async fn redrive(
         &self,

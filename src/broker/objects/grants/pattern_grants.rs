@@ -24,9 +24,6 @@ use tertulia_protocol::record::{Grant, Kind, Permission, Queue, Record, Topic, U
 impl Grants {
     /// Lists the pattern grants on a user's queues and topics, sorted by grantee and pattern. The
     /// caller must be that user or an administrator.
-    ///
-    /// # Errors
-    /// `Invalid`, `OutOfScope`, `Forbidden`, `UserNotFound`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn list_pattern_grants(
         &self,
@@ -44,10 +41,6 @@ impl Grants {
     /// Grants permissions on the owner's queues and topics that match `pattern` to a user, or to
     /// everyone (`*`). Replaces that grantee's previous grant with the same pattern or, with `kind`,
     /// only its permissions for that kind.
-    ///
-    /// # Errors
-    /// `Invalid`, `OutOfScope`, `Forbidden`, `UserNotFound`, `QuotaExceeded`, `Overloaded`,
-    /// `NotEnoughReplicas`.
     #[boxed]
     pub async fn put_pattern_grant(
         &self,
@@ -85,9 +78,6 @@ impl Grants {
 
     /// Deletes the grant with exactly this pattern or, with `kind`, only its permissions that apply
     /// to that kind. Succeeds even if there is no such grant.
-    ///
-    /// # Errors
-    /// `Invalid`, `OutOfScope`, `Forbidden`, `UserNotFound`, `Overloaded`, `NotEnoughReplicas`.
     #[boxed]
     pub async fn delete_pattern_grant(
         &self,

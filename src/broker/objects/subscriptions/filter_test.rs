@@ -26,9 +26,6 @@ pub struct FilterTest {
 impl Subscriptions {
     /// Returns the names of the subscriptions that match the message and are visible to the caller,
     /// and whether the extra filter matches, if there is one.
-    ///
-    /// # Errors
-    /// `Invalid`, `TopicNotFound`, `Forbidden`.
     #[boxed]
     pub async fn test_filters(
         &self,

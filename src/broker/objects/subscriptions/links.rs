@@ -13,9 +13,6 @@ impl Subscriptions {
     /// Like [`Self::put_subscription`], for a `change` with `deliver_to`. A new link gets `defaults`
     /// unless `change` specifies them. A link into an earlier queue of the same name is replaced,
     /// because it delivers nothing [LinksAreBoundToGenerations].
-    ///
-    /// # Errors
-    /// Same as [`Self::put_subscription`].
     #[boxed]
     pub async fn declare_link(
         &self,
@@ -65,9 +62,6 @@ impl Subscriptions {
 
     /// Lists the links of one topic or of all, as far as [`Self::list_subscriptions`] shows them to
     /// the caller. The entries are named `TOPIC/SUBSCRIPTION`, and sorted by that name.
-    ///
-    /// # Errors
-    /// `Invalid`, `TopicNotFound`.
     #[boxed]
     pub async fn list_links(
         &self,

@@ -12,8 +12,7 @@ impl Objects {
     /// declaration names no owner. The owner rules still apply.
     ///
     /// # Errors
-    /// Same as [`Self::declare_topic`]. Also returns `TopicNotFound` or `Forbidden` if the topic or
-    /// the permission has just been removed.
+    /// Returns `TopicNotFound` or `Forbidden` if the topic or the permission has just been removed.
     #[boxed]
     pub async fn ensure_topic(
         &self,
