@@ -32,7 +32,7 @@ pub(super) fn parse_api_url(line: &str) -> Option<String> {
 pub(super) fn banner(settings: &Settings, node: &Node) -> String {
     let url = base_url(settings, node);
     let ca = settings.data_dir.join(data_dir::CA_FILE);
-    let builtin_ca = settings.http.certificate.is_none().then_some(&*ca);
+    let builtin_ca = settings.http.certificate_file.is_none().then_some(&*ca);
 
     let mut text = headline(node.readiness());
     text += &format!("  Console     {url}/\n  API         {url}/v1\n  Swagger UI  {url}/docs/\n");

@@ -164,7 +164,8 @@ pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
     // Measure before opening: this fails if the store is missing, whereas opening would create one.
     let before = bytes()?;
     let store = open_disk(&settings)?;
-    let store_settings = StoreSettings { cache_bytes: COMPACT_CACHE_BYTES, ..settings.store };
+    let store_settings =
+        StoreSettings { cache_bytes: COMPACT_CACHE_BYTES, ..settings.store.engine() };
     Store::compact(&store, &store_settings, &tertulia_node::StreamIndexes)
         .map_err(|error| CliError::new(FAILURE, error))?;
     print(format!("{}: {before} bytes before, {} after\n", path.display(), bytes()?))
@@ -264,12 +265,12 @@ fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
 /// Reads the password of the configured administrator. The file is required only on the first
 /// start.
 pub(super) fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, CliError> {
-    let Some(admin) = &settings.auth.first_admin else { return Ok(None) };
+    let Some(path) = &settings.auth.admin_password_file else { return Ok(None) };
     // Use the PID file, not the store, to detect a first start. A member that has lost or replaced
     // its store gets the administrator from its peers.
-    let file = admin.password_file.display();
+    let file = path.display();
     let has_run = settings.data_dir.join(data_dir::PID_FILE).exists();
-    match std::fs::read_to_string(&admin.password_file).map(Zeroizing::new) {
+    match std::fs::read_to_string(path).map(Zeroizing::new) {
         Ok(text) => Ok(Some(Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned()))),
         Err(error) if error.kind() == ErrorKind::NotFound && has_run => {
             tracing::info!(%file, "skipped creating the administrator: auth.admin_password_file not found");
@@ -285,7 +286,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
     let mut interrupt = signal(SignalKind::interrupt()).map_err(fail)?;
     // Without a certificate to reload, SIGHUP keeps its default action, so closing the terminal
     // stops the node.
-    let hangup = match &settings.http.certificate {
+    let hangup = match &settings.http.certificate_file {
         Some(_) => Some(signal(SignalKind::hangup()).map_err(fail)?),
         None => None,
     };

@@ -109,7 +109,7 @@ impl CertReloader {
         let rng = deps.rng.clone();
         let spawn = deps.spawn.clone();
 
-        let (source, certificate) = if let Some(files) = &settings.http.certificate {
+        let (source, certificate) = if let Some(files) = &settings.http.certificate() {
             let pem = read_pem_files(&*spawn, files).await?;
             let source =
                 CertificateSource::Files { files: files.clone(), loaded_digest: pem.digest() };

@@ -73,7 +73,8 @@ async fn start(operator_cert: Option<&(String, String)>) -> TestNode {
         let files = files(dir.path());
         std::fs::write(&files.certificate_file, chain).unwrap();
         std::fs::write(&files.key_file, key).unwrap();
-        settings.http.certificate = Some(files);
+        settings.http.certificate_file = Some(files.certificate_file);
+        settings.http.key_file = Some(files.key_file);
         trusted_certs.push(der(chain));
     } else {
         let keys = Keys::derive(&secret(), &settings.cluster.name);
@@ -206,7 +207,8 @@ async fn reload_error_names_files_and_clears_when_fixed() {
     let dir = tempfile::tempdir().unwrap();
     let mut settings = Settings::default();
     let files = files(dir.path());
-    settings.http.certificate = Some(files.clone());
+    settings.http.certificate_file = Some(files.certificate_file.clone());
+    settings.http.key_file = Some(files.key_file.clone());
     let disk = FileDisk::open(dir.path().join("store")).unwrap();
     let deps = NodeDeps::system(Arc::new(disk), secret(), Arc::new(String::new));
     let keys = Keys::derive(&secret(), "x");

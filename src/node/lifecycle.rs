@@ -181,7 +181,7 @@ impl Node {
         listener.ready.send_replace(Readiness::default());
         if let Some(hook) = deps.before_serving.take() {
             let lacks_admin =
-                startup.catalog.count_admins() == 0 && settings.auth.first_admin.is_none();
+                startup.catalog.count_admins() == 0 && settings.auth.admin_username.is_none();
             hook(lacks_admin).map_err(StartError::UnusableStore)?;
         }
 
@@ -405,20 +405,21 @@ async fn ensure_first_admin(
     settings: &Settings,
     is_single_node: bool,
 ) -> Result<(), StartError> {
-    let (Some(admin), Some(password)) = (&settings.auth.first_admin, &deps.admin_password) else {
+    let (Some(username), Some(password)) = (&settings.auth.admin_username, &deps.admin_password)
+    else {
         return Ok(());
     };
 
     if is_single_node {
         node.broker
             .users
-            .ensure_admin(admin.username.as_str(), password)
+            .ensure_admin(username.as_str(), password)
             .await
             .map_err(StartError::Admin)?;
     } else {
         let task = wiring::EnsureAdmin {
             broker: node.broker.clone(),
-            name: admin.username.to_string(),
+            name: username.to_string(),
             password: password.clone(),
         };
         node.tasks.start("first_admin", move || task.clone());

@@ -157,7 +157,7 @@ pub fn store_owner(
     disk: Arc<dyn Disk>,
 ) -> Result<NodeId, String> {
     let keys = Keys::derive(&deps.secret, &settings.cluster.name);
-    Store::open_with(disk, &settings.store, &StreamIndexes)
+    Store::open_with(disk, &settings.store.engine(), &StreamIndexes)
         .map_err(StartError::from)
         .and_then(|store| read_identity(&store, &keys, settings))
         .map(|(identity, _)| identity.node)
@@ -174,8 +174,9 @@ impl StoreOpener<'_> {
     ) -> Result<SourceStore, StartError> {
         let Self { keys, settings, clock, spawn } = self;
         // The first open looks for corrupt pages, and the second one repairs them.
-        Store::open_with(disk.clone(), &settings.store, &StreamIndexes)?.find_corrupt_pages();
-        let open_store = Store::open_with(disk, &settings.store, &StreamIndexes)?;
+        Store::open_with(disk.clone(), &settings.store.engine(), &StreamIndexes)?
+            .find_corrupt_pages();
+        let open_store = Store::open_with(disk, &settings.store.engine(), &StreamIndexes)?;
 
         let (identity, stamp) = read_identity(&open_store, keys, settings)?;
         let records =
@@ -231,10 +232,11 @@ pub async fn merge_stores(
     let clock = deps.clock.clone();
     let spawn = deps.spawn.clone();
     let opener = StoreOpener { keys, settings, clock, spawn };
-    Store::open_with(deps.disk.clone(), &settings.store, &StreamIndexes)?.find_corrupt_pages();
+    Store::open_with(deps.disk.clone(), &settings.store.engine(), &StreamIndexes)?
+        .find_corrupt_pages();
 
     // Read the tombstones first, because the node garbage-collects them once it starts.
-    let deleted = read_tombstones(deps.disk.clone(), &settings.store)?;
+    let deleted = read_tombstones(deps.disk.clone(), &settings.store.engine())?;
     let node = Node::start(deps, isolated_settings(settings)).await?;
 
     // The merge salvages the corrupt streams itself, and must not write to one during a salvage.
@@ -297,7 +299,8 @@ fn isolated_settings(settings: &Settings) -> Settings {
     settings.cluster.seeds.clear();
     settings.cluster.bootstrap_expect = None;
     settings.cluster.join = None;
-    settings.auth.first_admin = None;
+    settings.auth.admin_username = None;
+    settings.auth.admin_password_file = None;
     settings.auth.registration = RegistrationPolicy::Closed;
     settings
 }

@@ -119,7 +119,7 @@ impl SurvivorData {
     /// Returns [`RecoveryError`] if the store is unusable or there is nothing to recover.
     pub fn open(deps: &NodeDeps, settings: &Settings) -> Result<Self, RecoveryError> {
         let keys = Keys::derive(&deps.secret, &settings.cluster.name);
-        let store = Store::open_with(deps.disk.clone(), &settings.store, &StreamIndexes)
+        let store = Store::open_with(deps.disk.clone(), &settings.store.engine(), &StreamIndexes)
             .map_err(StartError::from)?;
         let get = |key| store.get(Table::Node, key).map_err(StartError::from);
 

@@ -32,7 +32,7 @@ pub(super) async fn open_store(
     settings: &Settings,
 ) -> Result<(OpenStore, Arc<Catalog>), StartError> {
     let disk = deps.disk.clone();
-    let mut settings = settings.store.clone();
+    let mut settings = settings.store.engine();
     let cache_bytes = deps.memory.store_cache_bytes_max;
     if cache_bytes < settings.cache_bytes {
         tracing::info!(

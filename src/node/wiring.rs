@@ -68,7 +68,7 @@ pub fn certificate_warning(settings: &Settings) -> Option<String> {
     let http = &settings.http;
     let host =
         http.advertise.as_ref().map_or_else(|| http.listen.ip().to_string(), |it| it.host.clone());
-    let is_missing = http.certificate.is_none() && !http.ca_permitted_names.contains(&host);
+    let is_missing = http.certificate_file.is_none() && !http.ca_permitted_names.contains(&host);
     is_missing.then(|| {
         format!(
             "this node's certificate is not valid for {host}; add the host, its domain or its network \
@@ -159,7 +159,7 @@ pub(super) fn assemble(
 
 fn enable_send_throttle(replication: &Replication, deps: &NodeDeps, settings: &Settings) {
     let utilization = deps.cpu_utilization.clone();
-    let percent = settings.send_throttle_cpu_percent;
+    let percent = settings.send_throttle.cpu_percent;
     let is_saturated = move || percent < 100 && utilization() * 100.0 >= percent as f64;
     replication.operations.sends.set_saturation_probe(Box::new(is_saturated));
 }
@@ -185,7 +185,11 @@ fn start_webhook_client(
     settings: &Settings,
     peers: &PeerNetwork,
 ) -> Result<Option<Arc<dyn WebhookClient>>, StartError> {
-    let Some(settings) = &settings.webhooks else { return Ok(None) };
+    let settings = &settings.webhooks;
+    if !settings.enabled {
+        return Ok(None);
+    }
+
     let members = peers.endpoint.membership().members();
     let client = Arc::new(
         webhooks::Client::new(settings, deps, clock, members).map_err(StartError::UnusableFile)?,
@@ -204,7 +208,7 @@ fn build_replica(
 ) -> Arc<Replica> {
     let mut indexes = deps.memory.indexes;
     let default_bytes = indexes.cache_bytes.min(settings.store.cache_bytes);
-    indexes.cache_bytes = settings.index_cache_bytes.unwrap_or(default_bytes);
+    indexes.cache_bytes = settings.store.index_cache_bytes.unwrap_or(default_bytes);
     Replica::new(ReplicaDeps {
         node: startup.identity.node,
         incarnation: startup.incarnation,
@@ -249,7 +253,7 @@ fn start_maintenance(
     replication.coordinator.replica().clone().start_eviction();
     start_broker_tasks(tasks, broker.clone());
     registers.clone().start_tombstone_gc(tasks);
-    replication.repairer.clone().start_scrubber(tasks, settings.scrub);
+    replication.repairer.clone().start_scrubber(tasks, settings.store.scrub());
 }
 
 fn start_broker_tasks(tasks: &Arc<TaskRunner>, broker: Arc<Broker>) {
@@ -267,7 +271,7 @@ fn start_broker_tasks(tasks: &Arc<TaskRunner>, broker: Arc<Broker>) {
 fn broker_settings(settings: &Settings) -> BrokerSettings {
     BrokerSettings {
         registration: settings.auth.registration,
-        has_configured_admin: settings.auth.first_admin.is_some(),
+        has_configured_admin: settings.auth.admin_username.is_some(),
         default_quotas: settings.auth.default_quotas,
     }
 }

@@ -246,7 +246,7 @@ impl Cluster {
         // Directed scenarios use no tokens.
         settings.auth.oidc =
             self.shared.monitor_interval.is_none().then(crate::scenarios::oidc_settings);
-        settings.webhooks = Some(crate::endpoint::webhook_settings());
+        settings.webhooks = crate::endpoint::webhook_settings();
         // A tiny cache forces rows to be reread from disk, which exposes corruption.
         settings.store.cache_bytes = 1 << 16;
         // Small segments cause many checkpoints per run.

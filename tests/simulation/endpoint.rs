@@ -24,7 +24,7 @@ pub const ACK_ON_202: &str = "ack-on-202";
 
 /// Allows the simulated network.
 pub fn webhook_settings() -> WebhookSettings {
-    WebhookSettings { allow: vec!["192.168.0.0/16".parse().unwrap()], ca_file: None }
+    WebhookSettings { enabled: true, allow: vec!["192.168.0.0/16".parse().unwrap()], ca_file: None }
 }
 
 /// Returns the settings of a webhook that calls the endpoint at `path`.

@@ -1,44 +1,52 @@
 //! The `cluster.*` settings, which control cluster membership and peer addresses.
 
-use super::settings::{HostPort, HttpSettings, InvalidSetting, Settings, check_advertise, invalid};
-use super::sources::RawCluster;
+use super::address::{self, HostPort};
+use super::http::HttpSettings;
+use super::settings::Settings;
+use super::values::{InvalidSetting, invalid, rejected};
+use serde::{Deserialize, Deserializer};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use tertulia_base::limits;
 use tertulia_base::names::{QueueName, Zone};
 
 /// The `cluster.*` settings.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ClusterSettings {
     /// `cluster.name`: follows the same rules as a queue name. All keys are derived from it and the
     /// secret.
+    #[serde(deserialize_with = "name")]
     pub name: String,
     /// `cluster.listen`: see [`Settings::cluster_listen`].
+    #[serde(default, deserialize_with = "listen")]
     pub listen: Option<SocketAddr>,
     /// `cluster.advertise`: see [`Settings::advertised_peer_addr`].
+    #[serde(default, deserialize_with = "advertise")]
     pub advertise: Option<HostPort>,
     /// `cluster.seeds`: lowercase addresses of cluster nodes. To bootstrap, it must list all
     /// initial members.
+    #[serde(default, deserialize_with = "seeds")]
     pub seeds: BTreeSet<String>,
     /// `cluster.bootstrap_expect`: the number of initial members.
     pub bootstrap_expect: Option<u64>,
     /// `cluster.join`: the lowercase address of a member to join through. If set, the node never
     /// bootstraps a cluster.
+    #[serde(default, deserialize_with = "join")]
     pub join: Option<String>,
     /// `cluster.zone`: the machine's failure domain.
+    #[serde(default, deserialize_with = "zone")]
     pub zone: Option<Zone>,
 }
 
-impl Default for ClusterSettings {
-    fn default() -> Self {
-        Self {
-            name: "tertulia".to_owned(),
-            listen: None,
-            advertise: None,
-            seeds: BTreeSet::new(),
-            bootstrap_expect: None,
-            join: None,
-            zone: None,
+impl ClusterSettings {
+    pub(super) fn check(&self, http: &HttpSettings) -> Result<(), InvalidSetting> {
+        // A wildcard address needs a host to advertise, which may come from `http.advertise`.
+        match self.listen {
+            Some(listen) if self.advertise.is_none() && http.advertise.is_none() => {
+                address::check_advertisable("cluster.advertise", listen, "other nodes")
+            }
+            _ => Ok(()),
         }
     }
 }
@@ -118,78 +126,52 @@ impl Settings {
     }
 }
 
-pub(super) fn check(
-    raw: &RawCluster,
-    http: &HttpSettings,
-) -> Result<ClusterSettings, InvalidSetting> {
-    // Cluster names follow the same rules as queue names.
-    if let Err(e) = QueueName::parse(&raw.name) {
-        return invalid("cluster.name", e.to_string(), "choose another name");
-    }
-    let zone = match raw.zone.as_deref().map(Zone::parse).transpose() {
-        Ok(zone) => zone,
-        Err(e) => return invalid("cluster.zone", e.to_string(), "choose another name"),
-    };
-
-    let listen = raw.listen.as_deref().map(check_listen).transpose()?;
-    let seeds = check_seeds(raw.seeds.as_deref().unwrap_or_default())?;
-    let join = raw.join.as_deref().map(check_join).transpose()?;
-
-    let advertise = match (&raw.advertise, listen) {
-        (Some(text), _) => {
-            let ip = listen.map_or(http.listen.ip(), |listen| listen.ip());
-            check_advertise("cluster.advertise", Some(text), ip, "other nodes")?
-        }
-        // Otherwise the host is taken from `http.advertise`.
-        (None, Some(listen)) if http.advertise.is_none() => {
-            check_advertise("cluster.advertise", None, listen.ip(), "other nodes")?
-        }
-        (None, _) => None,
-    };
-
-    let name = raw.name.clone();
-    let bootstrap_expect = raw.bootstrap_expect;
-    Ok(ClusterSettings { name, listen, advertise, seeds, bootstrap_expect, join, zone })
-}
-
-fn check_listen(text: &str) -> Result<SocketAddr, InvalidSetting> {
-    text.parse().or_else(|_| {
-        let problem = format!("`{text}` is not an IP address and port");
-        invalid("cluster.listen", problem, "use an address such as 127.0.0.1:7421 or [::1]:7421")
-    })
-}
-
-fn check_join(text: &str) -> Result<String, InvalidSetting> {
-    match HostPort::parse(text) {
-        Some(address) => Ok(address.to_string().to_ascii_lowercase()),
-        None => invalid(
-            "cluster.join",
-            format!("`{text}` is not a host and port"),
-            "use the cluster address of a member, such as broker1.example.com:7421",
-        ),
+fn name<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+    let name = String::deserialize(input)?;
+    match QueueName::parse(&name) {
+        Ok(_) => Ok(name),
+        Err(error) => Err(rejected(error, "choose another name")),
     }
 }
 
-fn check_seeds(raw: &[String]) -> Result<BTreeSet<String>, InvalidSetting> {
-    if raw.len() > limits::SEEDS_MAX {
+fn listen<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SocketAddr>, D::Error> {
+    address::listen(input, 7421).map(Some)
+}
+
+fn advertise<'de, D: Deserializer<'de>>(input: D) -> Result<Option<HostPort>, D::Error> {
+    address::advertise(input, "other nodes").map(Some)
+}
+
+fn seeds<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeSet<String>, D::Error> {
+    let texts = Vec::<String>::deserialize(input)?;
+    if texts.len() > limits::SEEDS_MAX {
         let fix = format!("list at most {}", limits::SEEDS_MAX);
-        return invalid("cluster.seeds", format!("too many addresses ({})", raw.len()), fix);
+        return Err(rejected(format!("too many addresses ({})", texts.len()), fix));
     }
 
     let mut seeds = BTreeSet::new();
-    for seed in raw {
-        let Some(address) = HostPort::parse(seed) else {
-            let problem = format!("`{seed}` is not a host and port");
-            return invalid(
-                "cluster.seeds",
-                problem,
-                "use addresses such as broker1.example.com:7421",
-            );
+    for text in texts {
+        let Some(address) = HostPort::parse(&text) else {
+            let fix = "use addresses such as broker1.example.com:7421";
+            return Err(rejected(format!("`{text}` is not a host and port"), fix));
         };
         if !seeds.insert(address.to_string().to_ascii_lowercase()) {
-            let problem = format!("`{seed}` is listed twice");
-            return invalid("cluster.seeds", problem, "list each node once");
+            return Err(rejected(format!("`{text}` is listed twice"), "list each node once"));
         }
     }
     Ok(seeds)
+}
+
+fn join<'de, D: Deserializer<'de>>(input: D) -> Result<Option<String>, D::Error> {
+    let text = String::deserialize(input)?;
+    let Some(address) = HostPort::parse(&text) else {
+        let fix = "use the cluster address of a member, such as broker1.example.com:7421";
+        return Err(rejected(format!("`{text}` is not a host and port"), fix));
+    };
+    Ok(Some(address.to_string().to_ascii_lowercase()))
+}
+
+fn zone<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Zone>, D::Error> {
+    let text = String::deserialize(input)?;
+    Zone::parse(&text).map(Some).map_err(|error| rejected(error, "choose another name"))
 }

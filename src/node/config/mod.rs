@@ -4,26 +4,33 @@
 //! `config/default.toml`, the config file, environment variables and flags. It returns
 //! [`Settings`], or an error that names the key and the fix. This module must not know how other
 //! crates use a setting.
+//!
+//! A setting is a field of its section's struct, which states its type and range, and an entry in
+//! `config/default.toml`, which has its documentation and its default or an example.
 
+mod address;
+mod auth;
 mod cluster;
+mod http;
+mod keys;
 mod oidc;
 mod settings;
 mod sources;
 mod store;
+mod values;
 mod webhooks;
 
+pub use address::HostPort;
+pub use auth::AuthSettings;
 pub use cluster::ClusterSettings;
+pub use http::{CertificateFiles, HttpSettings};
+pub use keys::{DEFAULTS, known_keys};
 pub(crate) use oidc::parse_provider_url;
-pub use oidc::{KeySource, MappedAccess, OidcSettings, RawOidc};
-pub use settings::{
-    AuthSettings, CertificateFiles, FirstAdmin, HostPort, HttpSettings, LogFormat, LogSettings,
-    Settings, ShutdownSettings,
-};
-pub use sources::{
-    DEFAULTS, Overrides, RawAuth, RawCluster, RawHttp, RawLog, RawSendThrottle, RawSettings,
-    RawShutdown, RawStore, SECRET_VARIABLE, known_keys,
-};
-pub use webhooks::{RawWebhooks, WebhookSettings};
+pub use oidc::{KeySource, MappedAccess, OidcSettings};
+pub use settings::{LogFormat, LogSettings, SendThrottleSettings, Settings, ShutdownSettings};
+pub use sources::{Overrides, SECRET_VARIABLE};
+pub use store::StoreSettings;
+pub use webhooks::WebhookSettings;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -79,8 +86,9 @@ pub fn load(
     overrides: &Overrides,
 ) -> Result<Settings, SettingsError> {
     let figment = sources::merge_layers(config_file, environment, overrides)?;
-    let raw = sources::extract(&figment)?;
-    Settings::check(&raw).map_err(|error| sources::with_origin(&figment, error))
+    let settings = sources::extract(&figment)?;
+    settings.check().map_err(|error| sources::with_origin(&figment, error))?;
+    Ok(settings)
 }
 
 impl Settings {
@@ -90,7 +98,7 @@ impl Settings {
     /// # Errors
     /// Returns [`SettingsError::Invalid`] if the seeds are inconsistent.
     pub fn validate_for_bootstrap(&self) -> Result<(), SettingsError> {
-        self.check_bootstrap().map_err(|settings::InvalidSetting { key, problem, fix }| {
+        self.check_bootstrap().map_err(|values::InvalidSetting { key, problem, fix }| {
             let key = key.to_owned();
             let origin = "required to bootstrap the cluster".to_owned();
             SettingsError::Invalid { key, origin, problem, fix }

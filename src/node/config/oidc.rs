@@ -1,8 +1,8 @@
 //! The `auth.oidc.*` settings.
 
-use super::settings::{InvalidSetting, check_range, invalid};
+use super::values::{InvalidSetting, check_range, invalid, rejected};
 use hyper::Uri;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,48 +12,78 @@ use tertulia_broker::access::oidc::{MappedGrant, is_oidc_username};
 use tertulia_broker::access::permissions::permission_name;
 use tertulia_protocol::record::{PatternGrant, Permission};
 
-/// The `auth.oidc.*` settings before validation.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct RawOidc {
-    issuer: Option<String>,
-    audience: Option<String>,
-    jwks_url: Option<String>,
-    jwks_file: Option<PathBuf>,
-    ca_file: Option<PathBuf>,
-    refresh_seconds: u64,
-    username_claim: String,
-    groups_claim: String,
-    mappings: Option<Vec<RawMapping>>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawMapping {
-    group: String,
-    role: Option<String>,
-    owner: Option<String>,
-    pattern: Option<String>,
-    permissions: Option<Vec<String>>,
-}
+/// The problem of a URL. It does not quote the URL, which may contain a password.
+const URL_PROBLEM: &str = "not an HTTPS URL without credentials";
+const URL_FIX: &str =
+    "use a URL such as https://id.example.com/realms/main, or http:// for a loopback address";
+pub(super) const MAPPINGS_FIX: &str = "use a list of tables, each with `group` and either `role` \
+                                       (admin or user) or `owner`, `pattern` and `permissions`";
 
 /// The `auth.oidc.*` settings.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct OidcSettings {
     /// `auth.oidc.issuer`: the exact value of the `iss` claim.
+    #[serde(default, deserialize_with = "issuer")]
     pub issuer: String,
     /// `auth.oidc.audience`: a value that the `aud` claim must contain.
+    #[serde(default)]
     pub audience: String,
-    pub key_source: KeySource,
+    /// `auth.oidc.jwks_url`: see [`Self::key_source`].
+    #[serde(default, deserialize_with = "jwks_url")]
+    pub jwks_url: Option<Uri>,
+    /// `auth.oidc.jwks_file`: see [`Self::key_source`].
+    pub jwks_file: Option<PathBuf>,
     /// `auth.oidc.ca_file`: CA certificates to trust in addition to the system's.
     pub ca_file: Option<PathBuf>,
     /// `auth.oidc.refresh_seconds`: the longest time between two fetches of the keys.
+    #[serde(rename = "refresh_seconds", deserialize_with = "refresh")]
     pub refresh: Duration,
     /// `auth.oidc.username_claim`
     pub username_claim: String,
     /// `auth.oidc.groups_claim`
     pub groups_claim: String,
     /// `auth.oidc.mappings`: each group and the access that it gives. Never empty.
+    #[serde(default, deserialize_with = "mappings")]
     pub mappings: Vec<(String, MappedAccess)>,
+}
+
+impl OidcSettings {
+    /// Returns where the keys come from. Without a URL or a file, they are discovered.
+    pub fn key_source(&self) -> KeySource {
+        match (&self.jwks_url, &self.jwks_file) {
+            (Some(url), _) => KeySource::Url(url.clone()),
+            (None, Some(file)) => KeySource::File(file.clone()),
+            (None, None) => {
+                KeySource::Discovery(discovery_url(&self.issuer).expect("the issuer was validated"))
+            }
+        }
+    }
+
+    /// Checks that the settings are complete.
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+        if self.issuer.is_empty() {
+            let problem = "required when other auth.oidc settings are set";
+            return invalid("auth.oidc.issuer", problem, "set it to the tokens' `iss` claim");
+        }
+        require("auth.oidc.audience", &self.audience, "set it to the tokens' `aud` claim")?;
+
+        if self.jwks_url.is_some() && self.jwks_file.is_some() {
+            let problem = "cannot be combined with auth.oidc.jwks_url";
+            return invalid("auth.oidc.jwks_file", problem, "remove one of the two settings");
+        }
+        check_range("auth.oidc.refresh_seconds", self.refresh.as_secs(), 1, 86_400)?;
+
+        let fix = "set it to the name of a claim";
+        require("auth.oidc.username_claim", &self.username_claim, fix)?;
+        require("auth.oidc.groups_claim", &self.groups_claim, fix)?;
+
+        if self.mappings.is_empty() {
+            let problem = "without a mapping, every token would be rejected";
+            return invalid("auth.oidc.mappings", problem, MAPPINGS_FIX);
+        }
+        Ok(())
+    }
 }
 
 /// Where the provider's public keys come from.
@@ -87,92 +117,84 @@ pub(crate) fn parse_provider_url(text: &str) -> Option<Uri> {
     (is_secure && !has_credentials).then_some(url)
 }
 
-fn check_url(key: &'static str, text: &str) -> Result<Uri, InvalidSetting> {
-    // The value is not quoted, because it may contain a password.
-    let problem = "not an HTTPS URL without credentials";
-    let fix =
-        "use a URL such as https://id.example.com/realms/main, or http:// for a loopback address";
-    parse_provider_url(text).map_or_else(|| invalid(key, problem, fix), Ok)
+fn discovery_url(issuer: &str) -> Option<Uri> {
+    let base = issuer.trim_end_matches('/');
+    parse_provider_url(&format!("{base}/.well-known/openid-configuration"))
 }
 
-/// Validates the settings. Returns `None` if OIDC is not configured.
-pub(super) fn check(raw: &RawOidc) -> Result<Option<OidcSettings>, InvalidSetting> {
-    let Some(issuer) = &raw.issuer else {
-        let has_files = raw.jwks_file.is_some() || raw.ca_file.is_some();
-        if raw.audience.is_some() || raw.jwks_url.is_some() || raw.mappings.is_some() || has_files {
-            let problem = "required when other auth.oidc settings are set";
-            return invalid("auth.oidc.issuer", problem, "set it to the tokens' `iss` claim");
-        }
-        return Ok(None);
-    };
-
-    check_url("auth.oidc.issuer", issuer)?;
-    let audience =
-        required("auth.oidc.audience", raw.audience.as_ref(), "set it to the tokens' `aud` claim")?;
-    let key_source = check_key_source(raw, issuer)?;
-    let refresh_seconds = check_range("auth.oidc.refresh_seconds", raw.refresh_seconds, 1, 86_400)?;
-
-    let fix = "set it to the name of a claim";
-    Ok(Some(OidcSettings {
-        issuer: issuer.clone(),
-        audience,
-        key_source,
-        ca_file: raw.ca_file.clone(),
-        refresh: Duration::from_secs(refresh_seconds),
-        username_claim: required("auth.oidc.username_claim", Some(&raw.username_claim), fix)?,
-        groups_claim: required("auth.oidc.groups_claim", Some(&raw.groups_claim), fix)?,
-        mappings: check_mappings(raw.mappings.as_deref().unwrap_or_default())?,
-    }))
-}
-
-fn required(
-    key: &'static str,
-    value: Option<&String>,
-    fix: &str,
-) -> Result<String, InvalidSetting> {
-    match value {
-        Some(value) if !value.is_empty() => Ok(value.clone()),
-        _ => invalid(key, "required when auth.oidc.issuer is set", fix),
+fn require(key: &'static str, value: &str, fix: &str) -> Result<(), InvalidSetting> {
+    if value.is_empty() {
+        return invalid(key, "required when auth.oidc.issuer is set", fix);
     }
+    Ok(())
 }
 
-fn check_key_source(raw: &RawOidc, issuer: &str) -> Result<KeySource, InvalidSetting> {
-    match (&raw.jwks_url, &raw.jwks_file) {
-        (None, None) => {
-            let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-            Ok(KeySource::Discovery(check_url("auth.oidc.issuer", &url)?))
-        }
-        (Some(url), None) => Ok(KeySource::Url(check_url("auth.oidc.jwks_url", url)?)),
-        (None, Some(file)) => Ok(KeySource::File(file.clone())),
-        (Some(_), Some(_)) => {
-            let problem = "cannot be combined with auth.oidc.jwks_url";
-            invalid("auth.oidc.jwks_file", problem, "remove one of the two settings")
+/// Deserializes the section. Returns `None` if it has only the settings that have defaults.
+pub(super) fn if_configured<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<Option<OidcSettings>, D::Error> {
+    let oidc = OidcSettings::deserialize(input)?;
+    let is_configured = !oidc.issuer.is_empty()
+        || !oidc.audience.is_empty()
+        || oidc.jwks_url.is_some()
+        || oidc.jwks_file.is_some()
+        || oidc.ca_file.is_some()
+        || !oidc.mappings.is_empty();
+    Ok(is_configured.then_some(oidc))
+}
+
+fn issuer<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+    let issuer = String::deserialize(input)?;
+    if parse_provider_url(&issuer).is_none() || discovery_url(&issuer).is_none() {
+        return Err(rejected(URL_PROBLEM, URL_FIX));
+    }
+    Ok(issuer)
+}
+
+fn jwks_url<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Uri>, D::Error> {
+    let text = String::deserialize(input)?;
+    parse_provider_url(&text).map(Some).ok_or_else(|| rejected(URL_PROBLEM, URL_FIX))
+}
+
+/// The range applies only if OIDC is on, so [`OidcSettings::check`] enforces it.
+fn refresh<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, D::Error> {
+    u64::deserialize(input).map(Duration::from_secs)
+}
+
+/// An element of `auth.oidc.mappings`, which has either a role or the three parts of a grant.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Mapping {
+    group: String,
+    role: Option<String>,
+    owner: Option<String>,
+    pattern: Option<String>,
+    permissions: Option<Vec<String>>,
+}
+
+fn mappings<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<(String, MappedAccess)>, D::Error> {
+    let mut mappings = Vec::new();
+    for mapping in Vec::<Mapping>::deserialize(input)? {
+        match mapped_access(&mapping) {
+            Ok(access) => mappings.push((mapping.group, access)),
+            Err(problem) => {
+                return Err(rejected(
+                    format!("group `{}`: {problem}", mapping.group),
+                    MAPPINGS_FIX,
+                ));
+            }
         }
     }
+    Ok(mappings)
 }
 
-pub(super) const MAPPINGS_FIX: &str = "use a list of tables, each with `group` and either `role` \
-                                       (admin or user) or `owner`, `pattern` and `permissions`";
-
-fn check_mappings(raw: &[RawMapping]) -> Result<Vec<(String, MappedAccess)>, InvalidSetting> {
-    const KEY: &str = "auth.oidc.mappings";
-    if raw.is_empty() {
-        return invalid(KEY, "without a mapping, every token would be rejected", MAPPINGS_FIX);
-    }
-    let check = |mapping: &RawMapping| match check_mapping(mapping) {
-        Ok(access) => Ok((mapping.group.clone(), access)),
-        Err(problem) => invalid(KEY, format!("group `{}`: {problem}", mapping.group), MAPPINGS_FIX),
-    };
-    raw.iter().map(check).collect()
-}
-
-fn check_mapping(raw: &RawMapping) -> Result<MappedAccess, String> {
-    if raw.group.is_empty() {
+fn mapped_access(mapping: &Mapping) -> Result<MappedAccess, String> {
+    if mapping.group.is_empty() {
         return Err("`group` is empty".to_owned());
     }
 
     let (owner, pattern, names) =
-        match (raw.role.as_deref(), &raw.owner, &raw.pattern, &raw.permissions) {
+        match (mapping.role.as_deref(), &mapping.owner, &mapping.pattern, &mapping.permissions) {
             (Some("admin"), None, None, None) => return Ok(MappedAccess::Admin),
             (Some("user"), None, None, None) => return Ok(MappedAccess::User),
             (None, Some(owner), Some(pattern), Some(names)) if !names.is_empty() => {

@@ -1,199 +1,25 @@
-//! The sources of settings, and the raw settings before validation.
+//! The sources of settings, and the errors that name them.
 
 use super::SettingsError;
-use super::oidc::{MAPPINGS_FIX, RawOidc};
-use super::settings::InvalidSetting;
-use super::webhooks::RawWebhooks;
+use super::keys::{DEFAULTS, ValueType, is_inside, is_section, known_keys, type_of};
+use super::oidc::MAPPINGS_FIX;
+use super::settings::Settings;
+use super::values::{InvalidSetting, split_rejection};
+use figment::error::Kind;
 use figment::providers::{Format as _, Toml};
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
-use serde::Deserialize;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-
-/// The contents of `config/default.toml`.
-pub const DEFAULTS: &str = include_str!("../../../config/default.toml");
 
 /// The environment variable that contains the cluster secret. It is not a setting.
 pub const SECRET_VARIABLE: &str = "TERTULIA_SECRET";
 
 const VARIABLE_PREFIX: &str = "TERTULIA_";
 
-/// The type of a setting's value, used to parse it from a string.
-#[derive(Clone, Copy)]
-enum ValueType {
-    String,
-    Number,
-    Boolean,
-    List,
-    /// A list of tables, which an environment variable gives in TOML syntax.
-    Tables,
-}
-
-/// All settings and their types.
-const KEYS: &[(&str, ValueType)] = &[
-    ("data_dir", ValueType::String),
-    ("secret_file", ValueType::String),
-    ("cluster.name", ValueType::String),
-    ("cluster.listen", ValueType::String),
-    ("cluster.advertise", ValueType::String),
-    ("cluster.seeds", ValueType::List),
-    ("cluster.bootstrap_expect", ValueType::Number),
-    ("cluster.join", ValueType::String),
-    ("cluster.zone", ValueType::String),
-    ("http.listen", ValueType::String),
-    ("http.advertise", ValueType::String),
-    ("http.max_body_bytes", ValueType::Number),
-    ("http.idle_timeout_seconds", ValueType::Number),
-    ("http.certificate_file", ValueType::String),
-    ("http.key_file", ValueType::String),
-    ("http.plain_from", ValueType::List),
-    ("http.cors_origins", ValueType::List),
-    ("http.trusted_proxies", ValueType::List),
-    ("http.ca_permitted_names", ValueType::List),
-    ("http.metrics_access", ValueType::String),
-    ("auth.registration", ValueType::String),
-    ("auth.admin_username", ValueType::String),
-    ("auth.admin_password_file", ValueType::String),
-    ("auth.default_quotas.messages", ValueType::Number),
-    ("auth.default_quotas.bytes", ValueType::Number),
-    ("auth.default_quotas.queues", ValueType::Number),
-    ("auth.default_quotas.requests_per_second", ValueType::Number),
-    ("auth.oidc.issuer", ValueType::String),
-    ("auth.oidc.audience", ValueType::String),
-    ("auth.oidc.jwks_url", ValueType::String),
-    ("auth.oidc.jwks_file", ValueType::String),
-    ("auth.oidc.ca_file", ValueType::String),
-    ("auth.oidc.refresh_seconds", ValueType::Number),
-    ("auth.oidc.username_claim", ValueType::String),
-    ("auth.oidc.groups_claim", ValueType::String),
-    ("auth.oidc.mappings", ValueType::Tables),
-    ("webhooks.enabled", ValueType::Boolean),
-    ("webhooks.allow", ValueType::List),
-    ("webhooks.ca_file", ValueType::String),
-    ("store.cache_bytes", ValueType::Number),
-    ("store.index_cache_bytes", ValueType::Number),
-    ("store.segment_bytes", ValueType::Number),
-    ("store.reserve_bytes", ValueType::Number),
-    ("store.scrub_interval_seconds", ValueType::Number),
-    ("store.scrub_bytes_per_second", ValueType::Number),
-    ("send_throttle.cpu_percent", ValueType::Number),
-    ("shutdown.delay_seconds", ValueType::Number),
-    ("shutdown.grace_seconds", ValueType::Number),
-    ("log.format", ValueType::String),
-    ("log.level", ValueType::String),
-];
-
-/// Returns the names of all settings.
-pub fn known_keys() -> Vec<&'static str> {
-    KEYS.iter().map(|(key, _)| *key).collect()
-}
-
-fn type_of(key: &str) -> Option<ValueType> {
-    KEYS.iter().find(|(known, _)| *known == key).map(|(_, value_type)| *value_type)
-}
-
-macro_rules! raw {
-    ($(#[$doc:meta])* $name:ident { $($(#[$field_doc:meta])* $field:ident: $type:ty,)* }) => {
-        $(#[$doc])*
-        #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-        pub struct $name {
-            $($(#[$field_doc])* pub $field: $type,)*
-        }
-    };
-}
-
-raw! {
-    /// All settings before validation. `config/default.toml` documents each one.
-    RawSettings {
-        data_dir: PathBuf,
-        secret_file: Option<PathBuf>,
-        cluster: RawCluster,
-        http: RawHttp,
-        auth: RawAuth,
-        webhooks: RawWebhooks,
-        store: RawStore,
-        send_throttle: RawSendThrottle,
-        shutdown: RawShutdown,
-        log: RawLog,
-    }
-}
-raw! {
-    /// The `cluster.*` settings before validation.
-    RawCluster {
-        name: String,
-        listen: Option<String>,
-        advertise: Option<String>,
-        seeds: Option<Vec<String>>,
-        bootstrap_expect: Option<u64>,
-        join: Option<String>,
-        zone: Option<String>,
-    }
-}
-raw! {
-    /// The `http.*` settings before validation.
-    RawHttp {
-        listen: String,
-        advertise: Option<String>,
-        max_body_bytes: u64,
-        idle_timeout_seconds: u64,
-        certificate_file: Option<PathBuf>,
-        key_file: Option<PathBuf>,
-        plain_from: Vec<String>,
-        cors_origins: Vec<String>,
-        trusted_proxies: Vec<String>,
-        ca_permitted_names: Vec<String>,
-        metrics_access: String,
-    }
-}
-raw! {
-    /// The `auth.*` settings before validation.
-    RawAuth {
-        registration: String,
-        admin_username: Option<String>,
-        admin_password_file: Option<PathBuf>,
-        default_quotas: RawQuotas,
-        oidc: RawOidc,
-    }
-}
-raw! {
-    /// The `auth.default_quotas.*` settings before validation.
-    RawQuotas {
-        messages: u64,
-        bytes: u64,
-        queues: u64,
-        requests_per_second: u64,
-    }
-}
-raw! {
-    /// The `store.*` settings before validation.
-    RawStore {
-        cache_bytes: u64,
-        index_cache_bytes: Option<u64>,
-        segment_bytes: u64,
-        reserve_bytes: u64,
-        scrub_interval_seconds: u64,
-        scrub_bytes_per_second: u64,
-    }
-}
-raw! {
-    /// The `send_throttle.*` settings before validation.
-    RawSendThrottle {
-        cpu_percent: u64,
-    }
-}
-raw! {
-    /// The `shutdown.*` settings before validation.
-    RawShutdown {
-        delay_seconds: Option<u64>,
-        grace_seconds: u64,
-    }
-}
-raw! {
-    /// The `log.*` settings before validation.
-    RawLog {
-        format: String,
-        level: String,
+impl Default for Settings {
+    fn default() -> Self {
+        extract(&Figment::from(Layer::defaults())).expect("the embedded defaults are valid")
     }
 }
 
@@ -255,6 +81,11 @@ struct Layer {
 }
 
 impl Layer {
+    fn defaults() -> Self {
+        Self::from_toml("default".to_owned(), DEFAULTS)
+            .expect("the embedded defaults are valid TOML")
+    }
+
     fn single(origin: String, key: &str, value: Value) -> Self {
         let dict = figment::util::nest(key, value).into_dict().unwrap_or_default();
         Self { origin, dict }
@@ -266,6 +97,8 @@ impl Layer {
         Ok(Self { origin, dict: profiles.remove(&Profile::Default).unwrap_or_default() })
     }
 
+    /// Rejects unknown keys before the merge, in which a later source could replace a misplaced
+    /// value.
     fn check_keys(&self) -> Result<(), SettingsError> {
         let mut keys = Vec::new();
         collect_keys("", &self.dict, &mut keys);
@@ -280,18 +113,16 @@ impl Layer {
 /// empty.
 fn collect_keys(prefix: &str, dict: &Dict, keys: &mut Vec<String>) {
     for (name, value) in dict {
-        let key = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };
+        // A quoted name with a dot is not a path, so keep its quotes.
+        let name = if name.contains('.') { format!("{name:?}") } else { name.clone() };
+        let key = if prefix.is_empty() { name } else { format!("{prefix}.{name}") };
         match value {
-            Value::Dict(_, inner) if KEYS.iter().any(|(k, _)| is_in_table(k, &key)) => {
+            Value::Dict(_, inner) if is_section(&key) => {
                 collect_keys(&key, inner, keys);
             }
             _ => keys.push(key),
         }
     }
-}
-
-fn is_in_table(key: &str, table: &str) -> bool {
-    key.strip_prefix(table).is_some_and(|rest| rest.starts_with('.'))
 }
 
 impl Provider for Layer {
@@ -310,8 +141,7 @@ pub(super) fn merge_layers(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     overrides: &Overrides,
 ) -> Result<Figment, SettingsError> {
-    let defaults = Layer::from_toml("default".to_owned(), DEFAULTS)
-        .expect("the embedded defaults are valid TOML");
+    let defaults = Layer::defaults();
     let mut upper_layers = read_env(environment)?;
     upper_layers.extend(overrides.layers());
     let merge_with = |file: Option<Layer>| {
@@ -407,23 +237,33 @@ fn parse(value_type: ValueType, text: &str) -> Value {
     }
 }
 
-pub(super) fn extract(figment: &Figment) -> Result<RawSettings, SettingsError> {
-    figment.extract().map_err(|error: figment::Error| {
-        let key = error.path.join(".");
-        // An error in an element of a list belongs to the list's setting.
-        let setting =
-            known_keys().into_iter().find(|known| is_in_table(&key, known)).unwrap_or(key.as_str());
-        let fix = match type_of(setting) {
-            Some(ValueType::Number) => "use a non-negative integer",
-            Some(ValueType::Boolean) => "use true or false",
-            Some(ValueType::List) => "use a list of strings",
-            Some(ValueType::Tables) => MAPPINGS_FIX,
-            Some(ValueType::String) | None => "use a quoted string",
-        };
+/// Deserializes the settings, which checks each value by itself.
+pub(super) fn extract(figment: &Figment) -> Result<Settings, SettingsError> {
+    figment.extract().map_err(|error| describe(figment, &error))
+}
 
-        let origin = origin_of(figment, setting);
-        SettingsError::Invalid { key, origin, problem: error.kind.to_string(), fix: fix.to_owned() }
-    })
+fn describe(figment: &Figment, error: &figment::Error) -> SettingsError {
+    let key = error.path.join(".");
+    // An error in an element of a list belongs to the list's setting.
+    let setting =
+        known_keys().into_iter().find(|known| is_inside(&key, known)).unwrap_or(key.as_str());
+    let origin = origin_of(figment, setting);
+
+    // Our deserializers supply a fix. Any other error means that the value has the wrong type.
+    let message = error.kind.to_string();
+    let rejection = split_rejection(&message).filter(|_| matches!(error.kind, Kind::Message(_)));
+    let (problem, fix) = rejection.unwrap_or((&message, wrong_type_fix(setting)));
+    SettingsError::Invalid { key, origin, problem: problem.to_owned(), fix: fix.to_owned() }
+}
+
+fn wrong_type_fix(key: &str) -> &'static str {
+    match type_of(key) {
+        Some(ValueType::Number) => "use a non-negative integer",
+        Some(ValueType::Boolean) => "use true or false",
+        Some(ValueType::List) => "use a list of strings",
+        Some(ValueType::Tables) => MAPPINGS_FIX,
+        Some(ValueType::String) | None => "use a quoted string",
+    }
 }
 
 pub(super) fn with_origin(figment: &Figment, error: InvalidSetting) -> SettingsError {

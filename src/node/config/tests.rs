@@ -1,7 +1,12 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
+use figment::Figment;
+use figment::error::Kind;
+use figment::providers::{Format as _, Toml};
 use std::time::Duration;
+use tertulia_base::limits;
+use tertulia_replication::repair::ScrubSettings;
 
 /// Loads the settings from a temporary data directory whose `tertulia.toml` contains `file`.
 fn load_with(
@@ -24,12 +29,44 @@ fn load_error(file: &str, variables: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn embedded_file_matches_defaults() {
-    let raw: RawSettings = {
-        let figment = sources::merge_layers(None, [], &Overrides::default()).unwrap();
-        sources::extract(&figment).unwrap()
-    };
-    assert!(Settings::check(&raw).is_ok_and(|settings| settings == Settings::default()));
+fn defaults_match_those_that_other_crates_assume() {
+    let settings = Settings::default();
+    assert!(settings.check().is_ok());
+    assert!(settings.auth.oidc.is_none() && !settings.webhooks.enabled);
+
+    assert_eq!(settings.http.max_body_bytes, limits::BODY_BYTES_MAX);
+    assert_eq!(settings.http.idle_timeout, limits::IDLE_TIMEOUT);
+    assert_eq!(settings.store.cache_bytes, limits::CACHE_BYTES);
+    assert_eq!(settings.store.segment_bytes, limits::SEGMENT_BYTES);
+    assert_eq!(settings.store.reserve_bytes, limits::DISK_RESERVE_BYTES);
+    assert_eq!(settings.store.scrub(), ScrubSettings::default());
+}
+
+#[test]
+fn embedded_file_lists_every_field() {
+    let known = known_keys();
+    let mut prefixes: Vec<&str> =
+        known.iter().map(|key| key.trim_end_matches(|c| c != '.')).collect();
+    prefixes.dedup();
+    // `Quotas` is a stored type that ignores unknown fields, and all of its fields are required.
+    prefixes.retain(|prefix| *prefix != "auth.default_quotas.");
+
+    for prefix in prefixes {
+        // The error for an unknown field lists the fields of the struct.
+        let unknown = Toml::string(&format!("{prefix}unknown = 1"));
+        let figment = Figment::from(Toml::string(DEFAULTS)).merge(unknown);
+        let Kind::UnknownField(_, fields) = figment.extract::<Settings>().unwrap_err().kind else {
+            panic!("`{prefix}unknown` is not reported as an unknown field");
+        };
+
+        for field in fields {
+            let key = format!("{prefix}{field}");
+            assert!(
+                known.contains(&key.as_str()) || keys::is_section(&key),
+                "{key} is not in config/default.toml"
+            );
+        }
+    }
 }
 
 #[test]
@@ -73,8 +110,8 @@ fn embedded_file_examples_are_valid() {
     let file = dir.path().join("all.toml");
     std::fs::write(&file, text).unwrap();
     let settings = load(Some(&file), [], &Overrides::default()).unwrap();
-    assert_eq!(settings.http.advertise.unwrap().to_string(), "broker1.example.com:7420");
-    assert!(settings.http.certificate.is_some() && settings.auth.first_admin.is_some());
+    assert_eq!(settings.http.advertise.as_ref().unwrap().to_string(), "broker1.example.com:7420");
+    assert!(settings.http.certificate().is_some() && settings.auth.admin_username.is_some());
     assert!(settings.secret_file.is_some());
 }
 
@@ -250,6 +287,7 @@ fn unknown_settings_are_rejected() {
         "{message}"
     );
     assert!(load_error("[http]\nsecret_file = \"a\"", &[]).contains("move it above the first"));
+    assert!(load_error("'log.level' = 'off'", &[]).contains("unknown setting `\"log.level\"`"));
     assert!(load_error("http = 3", &[]).contains("unknown setting `http`"));
     assert!(load_error("[htp]\na = 1", &[]).contains("unknown setting `htp`"));
     assert!(load_error("data_dir = \"/elsewhere\"", &[]).contains("another data directory"));

@@ -111,7 +111,7 @@ async fn check_addresses(settings: &Settings) -> Check {
 async fn check_certificate(settings: &Settings) -> Option<Check> {
     const NAME: &str = "certificate";
     const REMEDY: &str = "replace http.certificate_file and http.key_file";
-    let Some(files) = &settings.http.certificate else {
+    let Some(files) = &settings.http.certificate() else {
         let warning = certificate_warning(settings)?;
         return Some(Check::from_error(NAME, warning, REMEDY).into_warning());
     };

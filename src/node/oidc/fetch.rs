@@ -29,7 +29,7 @@ impl Fetcher {
         spawn: Arc<dyn Spawn>,
     ) -> Result<Self, String> {
         let ca_file = settings.ca_file.as_deref();
-        let is_remote = !matches!(settings.key_source, KeySource::File(_));
+        let is_remote = !matches!(settings.key_source(), KeySource::File(_));
         Ok(Self {
             net,
             spawn,
@@ -44,7 +44,7 @@ impl Fetcher {
     }
 
     async fn fetch_from_source(&self, settings: &OidcSettings) -> Result<Value, String> {
-        let url = match &settings.key_source {
+        let url = match &settings.key_source() {
             KeySource::File(path) => {
                 let path = path.clone();
                 return blocking(&*self.spawn, move || read_json(&path)).await;

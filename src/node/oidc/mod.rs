@@ -86,7 +86,7 @@ impl Provider {
         deps: &NodeDeps,
     ) -> Result<Arc<Self>, String> {
         let saved_keys_path = data_dir.join(SAVED_KEYS_FILE);
-        let keys = match &settings.key_source {
+        let keys = match &settings.key_source() {
             KeySource::File(path) => read_json(path).and_then(KeySet::parse).map_err(|error| {
                 format!("auth.oidc.jwks_file: {error}; specify a readable JSON Web Key Set")
             })?,
@@ -165,7 +165,7 @@ impl Provider {
     }
 
     async fn save(&self, keys: &KeySet) -> Result<(), String> {
-        let (KeySource::Discovery(url) | KeySource::Url(url)) = &self.settings.key_source else {
+        let (KeySource::Discovery(url) | KeySource::Url(url)) = &self.settings.key_source() else {
             return Ok(());
         };
         let text = json!({ "source": url.to_string(), "jwks": keys.document }).to_string();

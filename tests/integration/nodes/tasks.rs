@@ -5,17 +5,18 @@ use std::time::Duration;
 use tertulia_base::names::QueueName;
 use tertulia_broker::messages::moves::Selection;
 use tertulia_broker::{Body, Broker, Caller, Durability, OutgoingMessage, QueueChange};
-use tertulia_node::config::{KeySource, MappedAccess, OidcSettings, Settings, WebhookSettings};
+use tertulia_node::config::{MappedAccess, OidcSettings, Settings};
 
 const MESSAGES: u64 = 40;
 
 fn enable_optional_tasks(settings: &mut Settings) {
     let jwks = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/simulation/scenarios/jwks.json");
-    settings.webhooks = Some(WebhookSettings { allow: Vec::new(), ca_file: None });
+    settings.webhooks.enabled = true;
     settings.auth.oidc = Some(OidcSettings {
         issuer: "https://id.example".to_owned(),
         audience: "tertulia".to_owned(),
-        key_source: KeySource::File(jwks.into()),
+        jwks_url: None,
+        jwks_file: Some(jwks.into()),
         ca_file: None,
         refresh: Duration::from_secs(3_600),
         username_claim: "sub".to_owned(),

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::names::{NamePattern, UserName};
 use tertulia_broker::access::oidc::MappedGrant;
-use tertulia_node::config::{KeySource, MappedAccess, OidcSettings};
+use tertulia_node::config::{MappedAccess, OidcSettings};
 use tertulia_protocol::record::{PatternGrant, Permission};
 
 const QUEUE: &str = "queues/vault";
@@ -37,7 +37,8 @@ pub fn oidc_settings() -> OidcSettings {
     OidcSettings {
         issuer: ISSUER.to_owned(),
         audience: "tertulia".to_owned(),
-        key_source: KeySource::File(jwks.into()),
+        jwks_url: None,
+        jwks_file: Some(jwks.into()),
         ca_file: None,
         refresh: Duration::from_secs(3_600),
         username_claim: "sub".to_owned(),
