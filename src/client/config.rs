@@ -2,12 +2,11 @@
 
 use crate::connection::Connector;
 use crate::endpoint::Endpoint;
-use crate::env::{
-    self, CA_VARIABLE, DEFAULT_ENDPOINT, LOCAL_CA_PATHS, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE,
-};
+use crate::env::{self, CA_VARIABLE, DEFAULT_ENDPOINT, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use crate::profile::{Profile, ProfileError};
 use crate::token::TokenSource;
 use crate::transport::Transport;
+use crate::trust::{self, Explicit};
 use hyper::header::HeaderValue;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -71,34 +70,36 @@ impl Config {
             let file = env::var(TOKEN_FILE_VARIABLE).map(|path| TokenSource::File(path.into()));
             *token = env::var(TOKEN_VARIABLE).map(|text| TokenSource::fixed(text.trim())).or(file);
         }
+
         // A program that sets every option must not fail because of a broken profile.
         let is_complete = !self.endpoints.is_empty() && ca_pem.is_some() && token.is_some();
-        if let Some(path) = Profile::default_path().filter(|_| !is_complete)
-            && let Some(profile) =
-                Profile::read(&path).map_err(|it| ConfigError::Profile(path, it))?
-        {
-            self.fill_from_profile(profile);
-        } else if ca_pem.is_none() && self.endpoints.iter().all(Endpoint::is_loopback) {
-            // A file in the current directory must never vouch for a remote host.
-            for path in LOCAL_CA_PATHS.iter().map(Path::new).filter(|path| path.exists()) {
-                ca_pem.get_or_insert_default().extend(read_ca(path)?);
+        let profile = match Profile::default_path().filter(|_| !is_complete) {
+            Some(path) => {
+                Profile::read(&path).map_err(|error| ConfigError::Profile(path, error))?
             }
-        }
-        Ok(())
+            None => None,
+        };
+        self.resolve(profile)
     }
 
-    fn fill_from_profile(&mut self, profile: Profile) {
-        let Trust { ca_pem, token } = &mut self.trust;
-        let saved_ca = profile.ca.clone().map(String::into_bytes);
-        if self.endpoints.is_empty() {
-            self.endpoints.clone_from(&profile.endpoints);
-        }
-        if ca_pem.is_none() && profile.vouches_for(&self.endpoints) {
-            ca_pem.clone_from(&saved_ca);
-        }
-        if token.is_none() && *ca_pem == saved_ca && profile.covers(&self.endpoints) {
-            *token = Some(TokenSource::Fixed(profile.token));
-        }
+    /// Sets the missing options from the profile, or else for a broker in the current directory.
+    fn resolve(&mut self, profile: Option<Profile>) -> Result<(), ConfigError> {
+        let explicit = Explicit {
+            endpoints: std::mem::take(&mut self.endpoints),
+            ca: self.trust.ca_pem.as_deref().map(|pem| String::from_utf8_lossy(pem).into_owned()),
+            has_token: self.trust.token.is_some(),
+        };
+        let resolved = trust::resolve(explicit, profile)?;
+        let saved_token = resolved.saved_token.map(TokenSource::Fixed);
+
+        self.endpoints = resolved.endpoints;
+        self.fallbacks.extend(resolved.fallbacks.into_iter().map(|fallback| Trust {
+            ca_pem: Some(fallback.ca.into_bytes()),
+            token: saved_token.clone().filter(|_| fallback.keeps_token),
+        }));
+        self.trust.ca_pem = resolved.ca.map(String::into_bytes);
+        self.trust.token = self.trust.token.take().or(saved_token);
+        Ok(())
     }
 
     pub(crate) fn into_transport(self) -> Result<Transport, ConfigError> {
@@ -170,13 +171,14 @@ mod tests {
         ] {
             let mut config = Config { endpoints: vec![url.parse().unwrap()], ..Config::default() };
             config.trust.ca_pem = ca.map(Vec::from);
-            config.fill_from_profile(Profile {
+            let profile = Profile {
                 loopback_only: false,
                 endpoints: vec!["https://saved".parse().unwrap()],
                 ca: saved_ca.map(str::to_owned),
                 username: "alice".to_owned(),
                 token: Secret::new("tts_x"),
-            });
+            };
+            config.resolve(Some(profile)).unwrap();
             assert_eq!(config.trust.token.is_some(), is_sent, "{url} {ca:?} {saved_ca:?}");
         }
     }
@@ -185,16 +187,39 @@ mod tests {
     fn discovered_ca_in_a_profile_vouches_only_for_loopback() {
         for (url, is_trusted) in [("https://127.0.0.2", true), ("https://other", false)] {
             let mut config = Config { endpoints: vec![url.parse().unwrap()], ..Config::default() };
-            config.fill_from_profile(Profile {
+            let profile = Profile {
                 endpoints: vec!["https://localhost".parse().unwrap()],
                 ca: Some("own".to_owned()),
                 loopback_only: true,
                 username: "alice".to_owned(),
                 token: Secret::new("tts_x"),
-            });
+            };
+            config.resolve(Some(profile)).unwrap();
             assert_eq!(config.trust.ca_pem.is_some(), is_trusted, "{url}");
             assert_eq!(config.trust.token.is_some(), is_trusted, "{url}");
         }
+    }
+
+    #[test]
+    fn saved_token_is_not_sent_under_an_unsaved_certificate() {
+        let old = "-----BEGIN CERTIFICATE-----\nold\n-----END CERTIFICATE-----\n";
+        let both = old.replace("old", "new") + old;
+        let mut config =
+            Config { endpoints: vec!["https://other".parse().unwrap()], ..Config::default() };
+        config.trust.ca_pem = Some(both.clone().into_bytes());
+
+        let profile = Profile {
+            loopback_only: false,
+            endpoints: vec!["https://saved".parse().unwrap()],
+            ca: Some(old.to_owned()),
+            username: "alice".to_owned(),
+            token: Secret::new("tts_x"),
+        };
+        config.resolve(Some(profile)).unwrap();
+
+        let summary = |trust: &Trust| (trust.ca_pem.clone().unwrap(), trust.token.is_some());
+        assert_eq!(summary(&config.trust), (Vec::from(old), true));
+        assert_eq!(summary(&config.fallbacks[0]), (both.into_bytes(), false));
     }
 
     #[test]

@@ -59,6 +59,7 @@ mod silence;
 mod source;
 mod token;
 mod transport;
+pub mod trust;
 mod worker;
 
 pub use client::{Client, ClientBuilder, SentMessage};

@@ -10,14 +10,12 @@ use crate::table::to_json;
 use anyhow::{Context as _, anyhow};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
-use std::collections::BTreeSet;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use tertulia_base::files::replace_file;
 use tertulia_client::env::{
-    self, CA_VARIABLE, DEFAULT_ENDPOINT, ENDPOINT_VARIABLE, LOCAL_CA_PATHS, TOKEN_FILE_VARIABLE,
-    TOKEN_VARIABLE,
+    self, CA_VARIABLE, ENDPOINT_VARIABLE, LOCAL_CA_PATHS, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE,
 };
+use tertulia_client::trust::{self, Explicit, Fallback};
 use tertulia_client::{Endpoint, Profile};
 use tertulia_types::scalars::Secret;
 
@@ -82,10 +80,8 @@ pub(super) struct RemoteAccess {
     pub token_file: Option<PathBuf>,
     /// Whether the token comes from a flag or the environment instead of the profile.
     pub is_token_explicit: bool,
-    /// The CA certificates that follow `ca` in a secret rotation. They are tried with the token.
-    pub rotated_ca: Option<String>,
-    /// Another CA certificate to try if the others do not verify the broker.
-    pub fallback_ca: Option<String>,
+    /// What to try, in this order, if `ca` does not verify the broker.
+    pub fallbacks: Vec<Fallback>,
 }
 
 impl RemoteAccess {
@@ -111,11 +107,9 @@ impl RemoteAccess {
     /// Returns the options to try if the broker's certificate is not trusted. With an unrelated CA
     /// they have no token, because it was meant for another broker.
     pub(super) fn fallback(&self) -> Option<Self> {
-        if self.rotated_ca.is_some() {
-            return Some(Self { ca: self.rotated_ca.clone(), rotated_ca: None, ..self.clone() });
-        }
-        let ca = Some(self.fallback_ca.clone()?);
-        Some(Self { ca, token: None, fallback_ca: None, ..self.clone() })
+        let (next, rest) = self.fallbacks.split_first()?;
+        let token = self.token.clone().filter(|_| next.keeps_token);
+        Some(Self { ca: Some(next.ca.clone()), token, fallbacks: rest.to_vec(), ..self.clone() })
     }
 }
 
@@ -205,122 +199,30 @@ impl AccessFlags {
         // The endpoint may belong to another cluster, so the saved CA is only the second choice.
         let profile = profile.ok().flatten();
         let username = profile.as_ref().map(|it| it.username.clone());
-        let fallback_ca = profile
+        let saved_ca = profile
             .filter(|it| explicit.ca.is_none() && it.vouches_for(&explicit.endpoints))
             .and_then(|it| it.ca);
-        Ok(RemoteAccess { username, fallback_ca, ..merge(explicit, None)? })
+        let fallbacks = Vec::from_iter(saved_ca.map(|ca| Fallback { ca, keeps_token: false }));
+        Ok(RemoteAccess { username, fallbacks, ..merge(explicit, None)? })
     }
 }
 
-fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<RemoteAccess> {
-    match profile {
-        Some(profile) => Ok(with_profile(explicit, profile)),
-        None => with_defaults(explicit),
-    }
-}
-
-/// Completes the options with the broker that was started in the current directory.
-fn with_defaults(explicit: AccessOptions) -> anyhow::Result<RemoteAccess> {
-    let endpoints = if explicit.endpoints.is_empty() {
-        vec![Endpoint::parse(DEFAULT_ENDPOINT)?]
-    } else {
-        explicit.endpoints
-    };
-    let ca = explicit.ca.map_or_else(|| local_ca(&endpoints), |ca| Ok(Some(ca)))?;
+/// Completes the options by the rules of the client library.
+fn merge(options: AccessOptions, profile: Option<Profile>) -> anyhow::Result<RemoteAccess> {
+    let AccessOptions { endpoints, ca, token } = options;
+    let has_token = token.is_some();
+    let username = profile.as_ref().filter(|_| !has_token).map(|it| it.username.clone());
+    let resolved = trust::resolve(Explicit { endpoints, ca, has_token }, profile)?;
 
     Ok(RemoteAccess {
-        endpoints,
-        ca,
-        username: None,
-        is_token_explicit: explicit.token.is_some(),
-        token: explicit.token,
-        token_file: None,
-        rotated_ca: None,
-        fallback_ca: None,
-    })
-}
-
-/// Completes the options with those of a profile.
-fn with_profile(explicit: AccessOptions, profile: Profile) -> RemoteAccess {
-    let is_token_explicit = explicit.token.is_some();
-    let endpoints =
-        if explicit.endpoints.is_empty() { profile.endpoints.clone() } else { explicit.endpoints };
-
-    // A broker that was recreated in the current directory has a new CA, so fall back to its file.
-    // Such a file must never vouch for a remote host.
-    let may_fall_back =
-        explicit.ca.is_none() && !is_token_explicit && endpoints.iter().all(Endpoint::is_loopback);
-    let mut fallback_ca = if may_fall_back { local_ca(&endpoints).ok().flatten() } else { None };
-    let mut ca =
-        explicit.ca.or_else(|| profile.ca.clone().filter(|_| profile.vouches_for(&endpoints)));
-
-    // Send the session token only to the saved endpoints, or to endpoints that are verified by the
-    // saved cluster CA.
-    let is_known = endpoints.iter().all(|endpoint| profile.endpoints.contains(endpoint));
-    let shared_ca = ca.as_deref().zip(profile.ca.as_deref()).and_then(|(a, b)| shared_ca(a, b));
-    let is_same_cluster = (ca == profile.ca || shared_ca.is_some()) && profile.covers(&endpoints);
-
-    // A secret rotation adds and removes certificates, but a file can also combine the CAs of
-    // several clusters. At a new endpoint, only a saved certificate identifies the cluster.
-    if is_same_cluster && !is_known && !is_token_explicit && ca != profile.ca {
-        fallback_ca = std::mem::replace(&mut ca, shared_ca);
-    }
-    let rotated_ca = if may_fall_back && is_known { rotated_local_ca(&profile) } else { None };
-
-    let (username, token) = match explicit.token {
-        Some(token) => (None, Some(token)),
-        None => (Some(profile.username), is_same_cluster.then_some(profile.token)),
-    };
-    RemoteAccess {
-        endpoints,
-        ca,
+        endpoints: resolved.endpoints,
+        ca: resolved.ca,
         username,
-        token,
+        token: token.or(resolved.saved_token),
         token_file: None,
-        is_token_explicit,
-        rotated_ca,
-        fallback_ca,
-    }
-}
-
-/// Returns the base64 text of each certificate in a PEM file.
-fn certificates(pem: &str) -> BTreeSet<String> {
-    let blocks = pem.split("-----BEGIN CERTIFICATE-----").skip(1);
-    let bodies = blocks.filter_map(|block| block.split_once("-----END"));
-    bodies.map(|(body, _)| body.split_whitespace().collect::<String>()).collect()
-}
-
-/// Returns the certificates that are in both PEM files, or `None` if there are none.
-fn shared_ca(first: &str, second: &str) -> Option<String> {
-    let first = certificates(first);
-    let second = certificates(second);
-    let to_pem =
-        |body: &String| format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
-    let shared: Vec<String> = first.intersection(&second).map(to_pem).collect();
-    (!shared.is_empty()).then(|| shared.concat())
-}
-
-/// Returns the CA file of a broker in the current directory if it shares a certificate with the
-/// profile, as it does during a secret rotation. Use it only for saved loopback endpoints.
-/// Certificates are public, so another user's file proves nothing.
-fn rotated_local_ca(profile: &Profile) -> Option<String> {
-    let saved = profile.ca.as_deref()?;
-    let uid = rustix::process::geteuid().as_raw();
-    let paths = LOCAL_CA_PATHS.iter().map(Path::new);
-    let own = paths.filter(|path| path.metadata().is_ok_and(|file| file.uid() == uid));
-    own.filter_map(|path| read_pem(path).ok())
-        .find(|pem| pem != saved && shared_ca(pem, saved).is_some())
-}
-
-/// Returns the CA certificates of the brokers that were started in the current directory.
-/// Anyone may have put them there, so they vouch only for loopback hosts.
-pub(super) fn local_ca(endpoints: &[Endpoint]) -> anyhow::Result<Option<String>> {
-    if !endpoints.iter().all(Endpoint::is_loopback) {
-        return Ok(None);
-    }
-    let paths = LOCAL_CA_PATHS.iter().map(Path::new).filter(|path| path.exists());
-    let certificates = paths.map(read_pem).collect::<anyhow::Result<Vec<_>>>()?;
-    Ok((!certificates.is_empty()).then(|| certificates.concat()))
+        is_token_explicit: has_token,
+        fallbacks: resolved.fallbacks,
+    })
 }
 
 /// Returns the system's CA bundle.
@@ -348,38 +250,6 @@ mod tests {
         Endpoint::parse(host).or_else(|_| Endpoint::parse(&format!("https://{host}"))).unwrap()
     }
 
-    /// Returns whether the profile's token would be sent to `host`.
-    fn is_token_sent(host: &str, explicit_ca: Option<&str>, profile_ca: Option<&str>) -> bool {
-        let profile = Profile {
-            loopback_only: false,
-            endpoints: vec![endpoint("one"), endpoint("two")],
-            ca: profile_ca.map(str::to_owned),
-            username: "alice".to_owned(),
-            token: Secret::new("tts_x"),
-        };
-        let ca = explicit_ca.map(str::to_owned);
-        let explicit = AccessOptions { endpoints: vec![endpoint(host)], ca, token: None };
-        merge(explicit, Some(profile)).unwrap().token.is_some()
-    }
-
-    #[test]
-    fn session_token_is_sent_only_to_its_cluster() {
-        assert!(is_token_sent("two", None, None));
-        assert!(is_token_sent("two", None, Some("own")));
-        assert!(is_token_sent("three", None, Some("own")), "a node of the same cluster");
-        assert!(is_token_sent("three", Some("own"), Some("own")));
-        assert!(
-            !is_token_sent("three", None, None),
-            "anyone can get a certificate from a public CA"
-        );
-        assert!(!is_token_sent("three", Some("other"), Some("own")));
-        assert!(!is_token_sent("two", Some("other"), None));
-        assert!(
-            !is_token_sent("http://localhost:1", None, Some("own")),
-            "plain HTTP presents no certificate"
-        );
-    }
-
     #[test]
     fn token_is_not_sent_under_the_fallback_ca() {
         let access = RemoteAccess {
@@ -389,43 +259,18 @@ mod tests {
             token: Some(Secret::new("tts_x")),
             token_file: None,
             is_token_explicit: false,
-            rotated_ca: None,
-            fallback_ca: Some("new".to_owned()),
+            fallbacks: vec![
+                Fallback { ca: "rotated".to_owned(), keeps_token: true },
+                Fallback { ca: "new".to_owned(), keeps_token: false },
+            ],
         };
-        let fallback = access.fallback().unwrap();
+
+        let rotated = access.fallback().unwrap();
+        assert_eq!((rotated.ca.as_deref(), rotated.token.is_some()), (Some("rotated"), true));
+
+        let fallback = rotated.fallback().unwrap();
         assert_eq!(fallback.ca.as_deref(), Some("new"));
         assert!(fallback.token.is_none() && fallback.fallback().is_none());
-    }
-
-    #[test]
-    fn session_token_survives_a_secret_rotation() {
-        let pem = |names: &[&str]| {
-            let block = |it: &&str| {
-                format!("-----BEGIN CERTIFICATE-----\n{it}\n-----END CERTIFICATE-----\n")
-            };
-            names.iter().map(block).collect::<Vec<_>>().concat()
-        };
-        let old = pem(&["old"]);
-        let both = pem(&["new", "old"]);
-        let new = pem(&["new"]);
-        assert!(is_token_sent("two", Some(&both), Some(&old)));
-        assert!(is_token_sent("two", Some(&new), Some(&both)));
-        assert!(!is_token_sent("two", Some(&new), Some(&old)));
-        assert!(!is_token_sent("http://localhost:1", Some(&both), Some(&old)));
-
-        let profile = Profile {
-            loopback_only: false,
-            endpoints: vec![endpoint("one")],
-            ca: Some(old.clone()),
-            username: "alice".to_owned(),
-            token: Secret::new("tts_x"),
-        };
-        let ca = Some(both.clone());
-        let explicit = AccessOptions { endpoints: vec![endpoint("three")], ca, token: None };
-        let access = merge(explicit, Some(profile)).unwrap();
-        let fallback = access.fallback().unwrap();
-        assert_eq!((access.ca, access.token.is_some()), (Some(old), true));
-        assert_eq!((fallback.ca, fallback.token.is_some()), (Some(both), false));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `tertulia bench`: runs a benchmark and prints its report.
 
-use super::access::{Output, local_ca};
+use super::access::Output;
 use super::env::{BENCH_PASSWORD_VARIABLE, BENCH_TOKEN_VARIABLE};
 use super::exit::{CliError, FAILURE, USAGE};
 use super::process::{print, print_stderr};
@@ -21,6 +21,7 @@ use tertulia_base::rng::SystemRng;
 use tertulia_bench::body::{PRODUCERS_MAX, SIZE_BYTES_MIN};
 use tertulia_bench::{BenchDeps, BenchLogin, Plan, Report, run};
 use tertulia_client::Endpoint;
+use tertulia_client::trust::local_ca;
 use tokio::sync::mpsc;
 
 const DEFAULT_PRODUCERS: usize = 8;

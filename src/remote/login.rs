@@ -109,8 +109,7 @@ async fn save_token(
     let access = RemoteAccess {
         token: Some(token.clone()),
         is_token_explicit: true,
-        rotated_ca: None,
-        fallback_ca: None,
+        fallbacks: Vec::new(),
         ..anonymous.access().clone()
     };
     let broker = RemoteBroker::new(access, flags.output)?;
@@ -175,9 +174,12 @@ pub(super) async fn logout(access: &AccessFlags) -> Result<(), CliError> {
 }
 
 async fn revoke_session(access: &AccessFlags, profile: Profile) -> Result<(), CliError> {
-    // The fallback CA is tried without the token, so the request would only appear to succeed.
-    let saved = RemoteAccess { fallback_ca: None, ..RemoteAccess::from_profile(profile)? };
+    // Skip the CAs that are tried without the token, because the request would only appear to
+    // succeed.
+    let mut saved = RemoteAccess::from_profile(profile)?;
+    saved.fallbacks.retain(|fallback| fallback.keeps_token);
     let broker = RemoteBroker::new(saved, access.output)?;
+
     let request = Request::new(Method::DELETE, "/v1/sessions/current").idempotent(true);
     match broker.client.call(&request).await {
         Ok(_) => Ok(()),
