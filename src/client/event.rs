@@ -35,12 +35,15 @@ pub enum Event {
 /// Logs an event of a consumer of `queue`, unless the application has a callback.
 pub(crate) fn log(queue: &str, event: Event) {
     match event {
+        // Outages.
         Event::PollFailed(error) => {
             tracing::warn!(queue, %error, "cannot receive messages; retrying");
         }
         Event::SettlementsDelayed(error) => {
             tracing::warn!(queue, %error, "cannot settle messages; retrying");
         }
+
+        // Single messages.
         Event::Isolating(message) => {
             let uuid = message.uuid();
             tracing::warn!(
@@ -59,6 +62,8 @@ pub(crate) fn log(queue: &str, event: Event) {
         Event::Unsettled(message, error) => {
             tracing::warn!(queue, uuid = message.uuid(), %error, "message may be delivered again");
         }
+
+        // Shutdown.
         Event::Stuck(error) => tracing::error!(queue, %error, "consumer stopped"),
         Event::ShuttingDown { in_flight } => {
             tracing::info!(queue, in_flight, "consumer shutting down");

@@ -162,6 +162,7 @@ impl Transport {
             is_outcome_unknown: false,
             token_rejected_at: None,
         };
+
         let mut rounds: u32 = 1;
         loop {
             let cause = match self.round(&mut call).await {
@@ -171,19 +172,24 @@ impl Transport {
             let path = request.path.to_string();
             let error =
                 RequestError { path, cause, rounds, is_outcome_unknown: call.is_outcome_unknown };
+
+            // A new token or another CA is tried at once. Any other retry is up to the policy.
             if !self.renew_token(&mut call, &error) && !self.fall_back(&call, &error) {
                 let is_transient = error.response().is_none_or(|it| call.is_transient(it));
                 let delay = if is_transient && call.may_repeat() { policy(&error) } else { None };
                 let Some(delay) = delay.filter(|delay| *delay < call.time_left()) else {
                     return Err(error);
                 };
-                // A round does not fail over after an internal error or a proxy's page.
+
+                // A round does not fail over after an internal error or a proxy's page, so do it
+                // here.
                 if !error.is_unavailable() {
                     self.move_on(call.route);
                 }
                 sleep(delay).await;
                 rounds = rounds.saturating_add(1);
             }
+
             call.route = self.route();
         }
     }

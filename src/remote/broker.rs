@@ -38,12 +38,14 @@ impl RemoteBroker {
             (Some(token), None) => builder.token(token.as_str()),
             (None, _) => builder,
         };
+
         let accesses: Vec<_> =
             std::iter::successors(Some(access), RemoteAccess::fallback).collect();
         for RemoteAccess { ca, token, .. } in &accesses[1..] {
             let token = token.as_ref().map(Secret::as_str);
             builder = builder.fallback(ca.as_deref().unwrap_or_default(), token);
         }
+
         Ok(Self { client: builder.build()?, accesses, output })
     }
 
@@ -86,6 +88,7 @@ impl RemoteBroker {
         if problem.code == "unauthenticated" && !access.has_oidc_token() {
             return anyhow!(remedies::unauthenticated(access)).into();
         }
+
         let endpoint = self.client.endpoint();
         let remedy = if problem.code.is_empty() && endpoint.is_plain_http() {
             let url = endpoint.to_string().replacen("http", "https", 1);

@@ -271,18 +271,22 @@ impl Worker {
         if status.success() {
             return Ok(());
         }
+
         // The cause may also be the message, so it still counts a failure. If it were requeued, it
         // would stop the worker after every restart.
         if is_unrunnable && !has_run {
             self.cannot_run(&status.to_string());
         }
+
         child.drain_stderr().await;
         // Leftover processes must not overlap with the retry.
         child.stop().await;
+
         // Some service managers signal every process of a service, not only the main one.
         if self.stopping.is_cancelled() && child::was_interrupted(status) {
             return Err(Failure::hand_back());
         }
+
         let cause = format!("the command ended with {status}");
         // Commands share our standard output. Once its reader or terminal is gone, each one that
         // writes to it fails, whatever its message is.
@@ -293,6 +297,7 @@ impl Worker {
             ));
             return Err(Failure::hand_back());
         }
+
         let reason = child.reason(&cause, status.code().is_none());
         match status.code() {
             Some(REJECT_EXIT_CODE) => Err(Failure::reject(reason)),
