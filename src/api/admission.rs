@@ -28,21 +28,23 @@ pub(super) async fn admit(
     ctx: &RequestContext,
 ) -> Result<(Account, Reservation), Problem> {
     let broker = &ctx.app.broker;
-    let account = match ctx.requires_auth() {
-        true => {
-            let caller = authenticate(request, ctx).await?;
-            // No quota applies to a restore.
-            if let Err(error) = broker.access.count_request(&caller)
-                && !(ctx.is_import() && broker.access.is_admin(&caller))
-            {
-                return Err(error.into());
-            }
-            let account = broker.memory.user_account(caller.user, ctx.address);
-            let _ = ctx.admitted.set((caller, Instant::now()));
-            account
+    let account = if ctx.requires_auth() {
+        let caller = authenticate(request, ctx).await?;
+
+        // No quota applies to a restore, so an administrator's import may exceed the rate limit.
+        if let Err(error) = broker.access.count_request(&caller)
+            && !(ctx.is_import() && broker.access.is_admin(&caller))
+        {
+            return Err(error.into());
         }
-        false => broker.memory.anonymous_account(ctx.address),
+
+        let account = broker.memory.user_account(caller.user, ctx.address);
+        let _ = ctx.admitted.set((caller, Instant::now()));
+        account
+    } else {
+        broker.memory.anonymous_account(ctx.address)
     };
+
     let reservation = charge_request(request, &account)?;
     Ok((account, reservation))
 }
@@ -56,6 +58,7 @@ async fn authenticate(request: &Request, ctx: &RequestContext) -> Result<Caller,
             caller => Ok(caller),
         }
     });
+
     let caller = match futures_util::poll!(authentication.as_mut()) {
         Poll::Ready(caller) => caller?,
         Poll::Pending => {
@@ -82,15 +85,18 @@ pub(super) async fn charge_response(
         // Each event is charged separately.
         return Ok(());
     }
-    // The body is already in memory.
+
+    // The body is already in memory, so this does not wait.
     let bytes = buffered_bytes(response.take_body()).await.unwrap_or_default();
     if bytes.is_empty() {
         return Ok(());
     }
-    // Static files share one buffer across all responses.
+
+    // Static files share one buffer across all responses, so only their overhead is charged.
     let is_static_file =
         ctx.operation.is_none() && ctx.mom.is_none() && ctx.aws.is_none() && response.is_success();
     let required_bytes = RESPONSE_OVERHEAD_BYTES + if is_static_file { 0 } else { bytes.len() };
+
     let reservation = match reservation {
         Some(mut reservation) => {
             if !ctx.has_side_effects() {
@@ -105,6 +111,7 @@ pub(super) async fn charge_response(
             Err(MemoryFull) => return Ok(()),
         },
     };
+
     response.set_body(attach_reservation(bytes, reservation));
     Ok(())
 }

@@ -51,24 +51,29 @@ const SETTINGS_PLACEHOLDER: &str = "\"$SETTINGS\"";
 /// Bundles all modules and inlines the settings table. The table is far smaller than the OpenAPI
 /// document, and inlining it saves a request.
 fn build_script() -> String {
-    let describe = |setting: &Setting| {
-        let mut row = match setting.kind {
-            Kind::Integer { min, max, unit } => json!({ "kind": unit, "min": min, "max": max }),
-            Kind::Boolean => json!({ "kind": "flag" }),
-            Kind::QueueName => json!({ "kind": "queue" }),
-            Kind::Text { is_json: true, .. } => json!({ "kind": "json" }),
-            Kind::Text { .. } => json!({ "kind": "text" }),
-            Kind::Choice { values, .. } => json!({ "kind": "choice", "values": values }),
-        };
-        row["name"] = setting.name.into();
-        row["immutable"] = setting.immutable.into();
-        row
-    };
     let tables = SCHEMAS.map(|(name, settings)| {
-        (name, settings.iter().filter(|it| !it.hidden).map(describe).collect::<Value>())
+        let visible = settings.iter().filter(|setting| !setting.hidden);
+        (name, visible.map(describe_setting).collect::<Value>())
     });
     let literal = Value::from(Value::from_iter(tables).to_string()).to_string();
+
     bundle(MODULES).replace(SETTINGS_PLACEHOLDER, &literal)
+}
+
+/// Returns a setting's row in the console's settings table.
+fn describe_setting(setting: &Setting) -> Value {
+    let mut row = match setting.kind {
+        Kind::Integer { min, max, unit } => json!({ "kind": unit, "min": min, "max": max }),
+        Kind::Boolean => json!({ "kind": "flag" }),
+        Kind::QueueName => json!({ "kind": "queue" }),
+        Kind::Text { is_json: true, .. } => json!({ "kind": "json" }),
+        Kind::Text { .. } => json!({ "kind": "text" }),
+        Kind::Choice { values, .. } => json!({ "kind": "choice", "values": values }),
+    };
+
+    row["name"] = setting.name.into();
+    row["immutable"] = setting.immutable.into();
+    row
 }
 
 /// Adds a route for each console file.

@@ -40,9 +40,11 @@ impl HandlerTable {
                 let handler = path_handlers.and_then(|(handlers, method)| handlers.remove(&method));
                 (op.id, handler.unwrap_or_else(|| panic!("operation `{}` has no handler", op.id)))
             };
+
             let pages = index::routes(docs::routes(console::routes(Route::new())));
             let fallback =
                 legacy::routes(pages).at(WEBSOCKET_PATH, get(make(push::websocket::connect)));
+
             HandlerTable {
                 by_operation: OPERATIONS.iter().map(handler).collect(),
                 fallback: fallback.boxed(),
@@ -58,14 +60,16 @@ impl HandlerTable {
         route: Option<MatchedPath>,
     ) -> HandlerFuture {
         let Some(handler) = route.and_then(|it| self.by_operation.get(it.operation?.id)) else {
-            if route.is_some_and(|it| OPERATIONS.iter().any(|op| op.path == it.template)) {
+            if route.is_some_and(|route| OPERATIONS.iter().any(|op| op.path == route.template)) {
                 return std::future::ready(Err(MethodNotAllowedError.into())).boxed();
             }
             return DynEndpoint::call(&*self.fallback, request);
         };
+
         if request.method() != Method::HEAD {
             return DynEndpoint::call(&**handler, request);
         }
+
         let without_body = |mut response: Response| {
             response.set_body(());
             response
@@ -78,9 +82,12 @@ impl HandlerTable {
 /// `:param1` and so on.
 fn to_indexed_template(template: &str) -> String {
     let mut numbers = 0..;
-    let segment = |segment: &str| match segment.starts_with('{') {
-        true => format!(":param{}", numbers.next().unwrap_or(0)),
-        false => segment.to_owned(),
+    let segment = |segment: &str| {
+        if segment.starts_with('{') {
+            format!(":param{}", numbers.next().unwrap_or(0))
+        } else {
+            segment.to_owned()
+        }
     };
     template.split('/').map(segment).collect::<Vec<_>>().join("/")
 }

@@ -63,6 +63,7 @@ impl StaticFile {
         let wants_gzip = request.header(ACCEPT_ENCODING).is_some_and(accepts_gzip);
         let gzipped = self.gzipped.as_ref().filter(|_| wants_gzip);
         let EncodedFile { bytes, etag } = gzipped.unwrap_or(&self.plain);
+
         let mut response = Response::builder()
             .header(ETAG, etag)
             .header(CACHE_CONTROL, "no-cache")
@@ -70,9 +71,11 @@ impl StaticFile {
         if self.gzipped.is_some() {
             response = response.header(VARY, "accept-encoding");
         }
+
         if request.headers().get(IF_NONE_MATCH) == Some(etag) {
             return response.status(StatusCode::NOT_MODIFIED).finish();
         }
+
         if gzipped.is_some() {
             response = response.header(CONTENT_ENCODING, "gzip");
         }

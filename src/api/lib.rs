@@ -105,6 +105,7 @@ fn endpoint_with(deps: ApiDeps, handlers: middleware::Dispatch) -> BoxEndpoint<'
         slots: RequestSlots::default(),
         spawn: deps.spawn,
     };
+
     let pacer = pacing::Pacer::default();
     let metrics = request_metrics::RequestMetrics::default();
     middleware::ApiEndpoint { app: Arc::new(app), handlers, pacer, metrics }.boxed()

@@ -80,15 +80,18 @@ impl Endpoint for ApiEndpoint {
             None => routes::route(method.as_str(), request.uri().path()),
         };
         let origin = cors::allowed_origin(&self.app.cors_origins, &request);
+
         let ctx = RequestContext(Arc::new(self.request_info(&request, route, aws)));
         request.set_data(ctx.clone());
         let _audit = RequestAudit::start(&ctx, route, request.uri());
-        // HSTS on localhost would make browsers require HTTPS on all of its ports.
+
+        // HSTS on localhost would make browsers require HTTPS on all of its ports, so it is left
+        // out there.
         let use_hsts = *request.scheme() == Scheme::HTTPS && !site::has_loopback_host(&request);
-        let is_browser =
-            request.headers().keys().any(|name| name.as_str().starts_with("sec-fetch-"));
-        let mut reserved = None;
+        let is_browser = is_from_browser(&request);
         let is_http_1 = request.version() == Version::HTTP_11;
+
+        let mut reserved = None;
         let mut response = match cors::preflight(origin.as_ref(), &request, route) {
             Some(response) => response,
             None => self.handle(&mut request, &ctx, route, &mut reserved).await,
@@ -97,20 +100,24 @@ impl Endpoint for ApiEndpoint {
             response = respond_checked(memory_full_problem(error), &ctx, route);
             let _ = admission::charge_response(&mut response, None, &ctx).await;
         }
+
         // Some clients send their password only after a Basic challenge. Browsers are not
         // challenged, because that would open their login dialog.
         if response.status() == StatusCode::UNAUTHORIZED && !is_browser {
             let basic = HeaderValue::from_static("Basic realm=\"tertulia\", charset=\"UTF-8\"");
             response.headers_mut().append(WWW_AUTHENTICATE, basic);
         }
+
         // During shutdown, close the connection with this response. Closing it later could race
         // with the client's next request.
         let should_close = is_http_1 && *self.app.ready.borrow() == Readiness::Stopping;
         if should_close && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
+
         add_common_headers(&mut response, &ctx, origin, use_hsts);
         audit::set_status(&ctx.audit, response.status());
+
         record_request(&self.metrics, &method, route, &ctx, response.status(), started);
         Ok(response)
     }
@@ -126,16 +133,19 @@ impl ApiEndpoint {
         let should_parse =
             aws.is_none() && request.uri().query().is_some() && !has_too_many_parameters(request);
         let query = should_parse.then(|| request.params().unwrap_or_default());
+
         let peer = match request.remote_addr().0 {
             Addr::SocketAddr(address) => address.ip(),
             _ => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         };
         let address = client_address(peer, &self.app.trusted_proxies, request.headers());
+
         let request_id = request_id(self.app.rng.as_ref(), request);
         // Legacy MOM routes have a path template but no entry in the operations table.
         let mom = route
             .filter(|route| route.operation.is_none())
             .and_then(|_| MomCall::from_request(request));
+
         RequestInfo {
             app: self.app.clone(),
             audit: audit::new_trail(route, mom, address, &request_id),
@@ -169,22 +179,28 @@ impl ApiEndpoint {
         if let Some(problem) = ctx.operation.and_then(|op| check_query(op, ctx)) {
             return close_if_body_unread(respond_checked(problem, ctx, route), request);
         }
+
         let mut account = None;
         let mut claim = None;
         if ctx.aws.is_some() {
             match tertulia_aws::admit(request, ctx).await {
-                Ok(admitted) => (claim, *reserved) = (Some(admitted.0), Some(admitted.1)),
+                Ok((admitted_claim, reservation)) => {
+                    claim = Some(admitted_claim);
+                    *reserved = Some(reservation);
+                }
                 Err(error) => return discard_body(tertulia_aws::reject(&error, ctx), request),
             }
         } else if !ctx.is_probe() || has_body(request) {
             // Boxed so that a long poll does not hold this future's memory while it waits.
             match Box::pin(admission::admit(request, ctx)).await {
                 Ok((admitted_account, reservation)) => {
-                    (account, *reserved) = (Some(admitted_account), Some(reservation))
+                    account = Some(admitted_account);
+                    *reserved = Some(reservation);
                 }
                 Err(problem) => return discard_body(respond_checked(problem, ctx, route), request),
             }
         }
+
         let uri = request.uri().clone();
         let work = async {
             let running = match claim {
@@ -202,18 +218,11 @@ impl ApiEndpoint {
                 () = ctx.deadline.expired() => Err(timeout_problem(ctx).into()),
             }
         };
+
         let result = AssertUnwindSafe(work).catch_unwind().await;
         match result {
             Ok(Ok(response)) => check_response_status(response, ctx, route),
-            Ok(Err(error)) => {
-                let template = route.map_or("", |route| route.template);
-                let problem = problem::from_error(&error).with_path_names(template, uri.path());
-                let problem = remedies::improve(problem, route, uri.path());
-                if problem.body.status >= 500 && problem.body.code == codes::INTERNAL.id {
-                    tracing::error!(request_id = ctx.request_id, %error, "request failed with an internal error");
-                }
-                respond_checked(problem, ctx, route)
-            }
+            Ok(Err(error)) => respond_to_error(&error, ctx, route, uri.path()),
             Err(panic) if is_interruption(&*panic) => respond(timeout_problem(ctx), ctx, route),
             Err(panic) => {
                 ctx.app.broker.cluster.tasks().report_panic(&*panic);
@@ -247,6 +256,28 @@ impl ApiEndpoint {
     }
 }
 
+/// Returns whether the request has one of the headers that browsers add to every request.
+fn is_from_browser(request: &Request) -> bool {
+    request.headers().keys().any(|name| name.as_str().starts_with("sec-fetch-"))
+}
+
+/// Converts a handler's error to the response for a request to `path`, and logs an internal error.
+fn respond_to_error(
+    error: &poem::Error,
+    ctx: &RequestContext,
+    route: Option<MatchedPath>,
+    path: &str,
+) -> Response {
+    let template = route.map_or("", |route| route.template);
+    let problem = problem::from_error(error).with_path_names(template, path);
+    let problem = remedies::improve(problem, route, path);
+
+    if problem.body.status >= 500 && problem.body.code == codes::INTERNAL.id {
+        tracing::error!(request_id = ctx.request_id, %error, "request failed with an internal error");
+    }
+    respond_checked(problem, ctx, route)
+}
+
 /// Runs the checks that apply to every request, and returns the first problem found.
 fn check_request(
     request: &Request,
@@ -256,10 +287,12 @@ fn check_request(
     if let Some(error) = request.data::<HeadError>() {
         return Some(problem::from_head_error(*error));
     }
+
     // AWS has its own limits. Browsers do not sign requests by themselves, so the origin is moot.
     if ctx.aws.is_some() {
         return None;
     }
+
     if has_too_many_parameters(request) {
         let message = format!("too many query parameters; the limit is {PARAMETERS_MAX}");
         return Some(Problem::invalid("query", message, "length"));
@@ -295,6 +328,7 @@ fn check_path(path: &str, route: Option<MatchedPath>) -> Option<Problem> {
     if invalid_index.is_none() && !path.contains("//") {
         return None;
     }
+
     let parameter =
         invalid_index.zip(route).and_then(|(index, route)| route.template.split('/').nth(index));
     let name = parameter.and_then(|name| name.strip_prefix('{')?.strip_suffix('}'));
@@ -383,9 +417,11 @@ fn respond(mut problem: Problem, ctx: &RequestContext, route: Option<MatchedPath
     if ctx.aws.is_some() {
         return tertulia_aws::reject(&problem.into(), ctx);
     }
+
     audit::set_problem(&ctx.audit, &problem);
     problem.body.request_id.clone_from(&ctx.request_id);
     problem.body.node.clone_from(&ctx.app.node);
+
     let mut response = problem.to_response();
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
         let allow = routes::allowed_methods(route.map_or("", |route| route.template));
@@ -393,6 +429,7 @@ fn respond(mut problem: Problem, ctx: &RequestContext, route: Option<MatchedPath
             response.headers_mut().insert(ALLOW, allow);
         }
     }
+
     match ctx.mom {
         Some(call) => legacy::problem_response(problem, call, response),
         None => response,
@@ -413,6 +450,7 @@ fn check_response_status(
     if status.is_client_error() || status.is_server_error() {
         return respond_checked(problem::from_status(status, ""), ctx, route);
     }
+
     if let Some(op) = ctx.operation.filter(|_| cfg!(feature = "checks")) {
         assert!(
             op.success.iter().any(|(listed, _)| *listed == status.as_u16()),
@@ -437,6 +475,7 @@ fn add_common_headers(
     if use_hsts {
         headers.insert(STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=31536000"));
     }
+
     if let Ok(id) = HeaderValue::try_from(&ctx.request_id) {
         headers.insert(X_REQUEST_ID, id);
     }
@@ -464,9 +503,11 @@ fn record_request(
     let method = method_label(method);
     let status = status.as_u16();
     metrics.record(method, route, status, elapsed);
+
     let user = ctx.user.get().map_or("-", |name| name.as_str());
     let duration_us = elapsed.as_micros();
     let request_id = ctx.request_id.as_str();
+
     // Probes, scrapes and successful message operations are logged only at debug level. Metrics
     // already count them, and logging each one would cost more than serving it.
     let is_routine = ctx.is_message_operation() || route == "/metrics";

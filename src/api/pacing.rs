@@ -64,6 +64,7 @@ pub(super) async fn wait(
     if !is_paced {
         return Ok(());
     }
+
     let Some(delay) = pacer.book(ctx.address, Instant::now()) else {
         metrics::counter!("tertulia_http_rejected_total", "reason" => "too_many_requests")
             .increment(1);

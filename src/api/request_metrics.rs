@@ -21,18 +21,21 @@ impl RequestMetrics {
         status: u16,
         duration: Duration,
     ) {
-        let register = || {
-            let requests = metrics::counter!(
-                "tertulia_http_requests_total",
-                "method" => method, "route" => route, "status" => status.to_string()
-            );
-            let durations =
-                metrics::histogram!("tertulia_http_request_duration_seconds", "route" => route);
-            (requests, durations)
-        };
+        let labels = (status, method, route);
         let (requests, durations) =
-            self.0.lock().entry((status, method, route)).or_insert_with(register).clone();
+            self.0.lock().entry(labels).or_insert_with(|| register(status, method, route)).clone();
+
         requests.increment(1);
         durations.record(duration.as_secs_f64());
     }
+}
+
+/// Returns the handles of the request counter and of the duration histogram for these labels.
+fn register(status: u16, method: &'static str, route: &'static str) -> (Counter, Histogram) {
+    let requests = metrics::counter!(
+        "tertulia_http_requests_total",
+        "method" => method, "route" => route, "status" => status.to_string()
+    );
+    let durations = metrics::histogram!("tertulia_http_request_duration_seconds", "route" => route);
+    (requests, durations)
 }

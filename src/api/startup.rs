@@ -66,11 +66,13 @@ impl StartupEndpoint {
                 None => self.problem(&id).to_response(),
             },
         };
+
         let headers = response.headers_mut();
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         if let Ok(id) = HeaderValue::try_from(id) {
             headers.insert(X_REQUEST_ID, id);
         }
+
         // The request body was not read, so the connection cannot be reused.
         if request.version() == Version::HTTP_11 {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));

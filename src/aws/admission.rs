@@ -47,6 +47,7 @@ pub async fn admit(
 ) -> Result<(Claim, Reservation), AwsError> {
     audit_action(ctx);
     routing::check_service(request)?;
+
     let broker = &ctx.app.broker;
     let claim = Claim::parse(request).inspect_err(|error| {
         // A request without any credentials has a problem, and is not recorded.
@@ -59,9 +60,13 @@ pub async fn admit(
         broker.authenticator.audit_access_key_attempt(claim.key, &ctx.origin());
         ctx.audit.deny("request-expired");
     })?;
+
     let reservation = charge_request(request, &broker.memory.anonymous_account(ctx.address))?;
-    let checked = broker.authenticator.check_access_key(claim.key, ctx.origin()).await;
-    checked.map_err(|error| authentication_error(error, claim.key, ctx))?;
+    broker
+        .authenticator
+        .check_access_key(claim.key, ctx.origin())
+        .await
+        .map_err(|error| authentication_error(error, claim.key, ctx))?;
     Ok((claim, reservation))
 }
 
@@ -80,6 +85,7 @@ pub async fn start_handler<'a>(
     let limit = BODY_BYTES_MAX.min(broker.memory.anonymous_body_bytes_max());
     let read = ctx.app.bodies.read_unverified(request, &anonymous, limit).await;
     let (body, unverified) = read.map_err(|error| problem::from_error(&error))?;
+
     let caller = verify(request, ctx, &claim, body.clone()).await?;
     ctx.set_caller(&caller);
     let _ = ctx.admitted.set((caller.clone(), Instant::now()));
@@ -90,8 +96,11 @@ pub async fn start_handler<'a>(
     let body_memory =
         account.reserve(BODY_COST_FACTOR * body.len()).map_err(memory_full_problem)?;
     drop(unverified);
-    let slot = ctx.app.slots.acquire(request, Some(&account));
-    let slot = slot.map_err(|error| problem::from_error(&error.into()))?;
+    let slot = ctx
+        .app
+        .slots
+        .acquire(request, Some(&account))
+        .map_err(|error| problem::from_error(&error.into()))?;
 
     let service = ctx.aws.as_ref().map_or(Service::Sqs, |aws| aws.service);
     let input = Input::parse(service, request, body)?;

@@ -66,12 +66,14 @@ impl Attribute {
         if lists.into_iter().flatten().any(|list| !list.is_empty()) {
             return Err(invalid(name, "has a list value; use StringValue or BinaryValue"));
         }
+
         let value = match (is_binary(&self.data_type), self.string_value, self.binary_value) {
             (false, Some(text), None) if !text.is_empty() => text,
             (true, None, Some(Base64(bytes))) if !bytes.is_empty() => STANDARD.encode(bytes),
             (false, ..) => return Err(invalid(name, "needs a non-empty StringValue only")),
             (true, ..) => return Err(invalid(name, "needs a non-empty BinaryValue only")),
         };
+
         if !is_xml_text(&value) || !is_xml_text(&self.data_type) {
             return Err(invalid(name, "has characters that XML forbids; use the type Binary"));
         }
@@ -123,6 +125,7 @@ pub(crate) fn build_content(
             attributes.len()
         )));
     }
+
     let mut content = Content::new(Body::Text(body));
     for (name, attribute) in attributes {
         check_name(&name)?;
@@ -156,6 +159,7 @@ pub(crate) fn take_payload(
         };
         attributes.insert(name, attribute);
     }
+
     let encoded = match std::mem::replace(&mut content.body, Body::Text(String::new())) {
         Body::Text(text) if is_xml_text(&text) => return (text, attributes),
         Body::Text(text) => STANDARD.encode(text),

@@ -18,6 +18,7 @@ pub(crate) fn check_ids<'a>(ids: impl IntoIterator<Item = &'a str>) -> Result<()
             ids.len()
         )));
     }
+
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
     for (index, id) in ids.iter().enumerate() {
         if !(1..=ID_CHARS_MAX).contains(&id.len()) || !id.bytes().all(is_allowed) {

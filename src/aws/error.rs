@@ -160,6 +160,7 @@ impl From<Problem> for AwsError {
             500.. => Self::internal_failure,
             _ => Self::invalid_parameter_value,
         };
+
         let error = constructor(problem.body.detail.clone());
         Self { problem: Some(Box::new(problem)), ..error }
     }

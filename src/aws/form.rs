@@ -21,17 +21,20 @@ pub(crate) fn parse(uri: &Uri, body: &[u8], parts_max: usize) -> Result<Object, 
     let decode = |text: &str| {
         percent_decode(&text.replace('+', " ")).map(String::from).ok_or_else(malformed)
     };
+
     let mut root = Object::new();
     let pairs = forms.into_iter().flat_map(|form| form.split('&')).filter(|pair| !pair.is_empty());
     for (index, pair) in pairs.enumerate() {
         if index == VALUES_MAX {
             return Err(too_many_values());
         }
+
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let name = decode(name)?;
         if name == "Version" || name.starts_with("X-Amz-") {
             continue;
         }
+
         insert(&mut root, &name, decode(value)?, parts_max).ok_or_else(|| {
             AwsError::invalid_parameter_value(format!(
                 "the parameter {name} is repeated or nested too deeply; remove it"

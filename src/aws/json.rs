@@ -54,6 +54,7 @@ fn has_too_many(body: &[u8], is_delimiter: impl Fn(u8) -> bool) -> bool {
     if body.iter().filter(|byte| is_delimiter(**byte)).count() < VALUES_MAX {
         return false;
     }
+
     let mut delimiters = 0;
     let mut in_string = false;
     let mut bytes = body.iter();

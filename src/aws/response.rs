@@ -17,6 +17,7 @@ const QUERY_ERROR: HeaderName = HeaderName::from_static("x-amzn-query-error");
 pub fn reject(error: &AwsError, ctx: &RequestContext) -> Response {
     let service = ctx.aws.as_ref().map_or(Service::Sqs, |aws| aws.service);
     let error = translate(service, error.clone());
+
     match &error.problem {
         Some(problem) => audit::set_problem(&ctx.audit, problem),
         None => {
@@ -28,6 +29,7 @@ pub fn reject(error: &AwsError, ctx: &RequestContext) -> Response {
             ctx.audit.set_outcome(outcome, error.code);
         }
     }
+
     let protocol = ctx.aws.as_ref().map_or(Protocol::Query, |aws| aws.protocol);
     encode_error(service, protocol, &error, &ctx.request_id)
 }
@@ -61,6 +63,7 @@ fn encode_error(
         Protocol::Query => xml::encode_error(service, error, request_id),
         Protocol::QueryJson => encode_error_as_json(error, request_id),
     };
+
     let mut response = build_response(protocol, error.status, body, request_id);
     let headers = response.headers_mut();
     if let Ok(code) = HeaderValue::try_from(format!("{};{}", error.code, error.fault())) {

@@ -25,12 +25,14 @@ pub fn recognize(request: &Request) -> Option<AwsRequest> {
         None if is_queue_url || is_signed(request) => claimed_service(request),
         None => return None,
     };
+
     let service = claimed.as_deref().and_then(Service::parse).unwrap_or(Service::Sqs);
     let protocol = match service {
         Service::Sqs => Protocol::of(request.headers()),
         Service::Sns | Service::Sts => Protocol::Query,
     };
     let action = target.and_then(Action::parse).map(Action::describe);
+
     Some(AwsRequest {
         service,
         protocol,

@@ -81,6 +81,7 @@ impl Fields {
                 "the query has more than {QUERY_PARAMETERS_MAX} parameters; send them by POST"
             )));
         }
+
         let mut headers = request.headers().get_all(AUTHORIZATION).iter();
         match (headers.next(), headers.next(), is_presigned(request)) {
             (Some(header), None, false) => {
@@ -152,20 +153,24 @@ impl Claim {
         if algorithm != ALGORITHM {
             return Err(malformed("the signature is not of version 4; use AWS4-HMAC-SHA256"));
         }
+
         let date_seconds = parse_date(&date)
             .ok_or_else(|| malformed("X-Amz-Date must have the form YYYYMMDDTHHMMSSZ"))?;
         let signature = parse_hex(&signature)
             .ok_or_else(|| malformed("Signature must be 64 hexadecimal digits"))?;
         let parse_expires = |text: String| {
-            let seconds = text.parse::<i64>().ok();
-            let seconds = seconds.filter(|it| (1..=PRESIGNED_SECONDS_MAX).contains(it));
-            seconds.ok_or_else(|| malformed("X-Amz-Expires must be from 1 to 604800 seconds"))
+            text.parse::<i64>()
+                .ok()
+                .filter(|seconds| (1..=PRESIGNED_SECONDS_MAX).contains(seconds))
+                .ok_or_else(|| malformed("X-Amz-Expires must be from 1 to 604800 seconds"))
         };
         let expires_seconds = expires.map(parse_expires).transpose()?;
+
         check_signed_headers(request, &signed_headers)?;
         let (key, scope) = credential.split_once('/').unwrap_or_default();
         check_scope(scope, &date)?;
         let key = ApiKeyId::from_access_key_id(key).ok_or_else(unknown_key)?;
+
         let scope = scope.to_owned();
         Ok(Self { key, scope, signature, date, date_seconds, expires_seconds, signed_headers })
     }
@@ -206,12 +211,14 @@ impl Claim {
             self.expires_seconds.is_some(),
         );
         text.push(b'\n');
+
         for name in self.signed_headers.split(';') {
             push_header(&mut text, request, name);
         }
         for part in ["\n", &self.signed_headers, "\n", &hex(body_hash)] {
             text.extend_from_slice(part.as_bytes());
         }
+
         [ALGORITHM, &self.date, &self.scope, &hex(&sha256(&text))].join("\n")
     }
 }
@@ -257,6 +264,7 @@ fn check_signed_headers(request: &Request, signed: &str) -> Result<(), AwsError>
     let is_canonical = signed.split(';').is_sorted_by(|a, b| a < b)
         && !signed.bytes().any(|byte| byte.is_ascii_uppercase());
     let payload = request.header("x-amz-content-sha256");
+
     Err(AwsError::incomplete_signature(if !is_canonical {
         "SignedHeaders must list distinct lower-case names in ascending order"
     } else if !is_signed("host") {
@@ -302,7 +310,7 @@ fn push_header(text: &mut Vec<u8>, request: &Request, name: &str) {
     text.extend_from_slice(name.as_bytes());
     text.push(b':');
     if name == "host" {
-        // HTTP/2 has no such header.
+        // HTTP/2 has no such header, so use the request's authority.
         text.extend_from_slice(authority(request).unwrap_or_default().as_bytes());
     } else {
         for (index, value) in request.headers().get_all(name).iter().enumerate() {

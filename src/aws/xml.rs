@@ -77,6 +77,7 @@ pub(crate) fn write_nested(xml: &mut String, name: &str, value: &Value) {
 /// do not occur in messages, which are sent as base64 if necessary.
 pub(crate) fn write_text(xml: &mut String, name: &str, text: &str) {
     xml.extend(["<", name, ">"]);
+
     let mut written = 0;
     for (index, character) in text.char_indices() {
         let replacement = match character {
@@ -92,5 +93,6 @@ pub(crate) fn write_text(xml: &mut String, name: &str, text: &str) {
         xml.extend([&text[written..index], replacement]);
         written = index + character.len_utf8();
     }
+
     xml.extend([&text[written..], "</", name, ">"]);
 }

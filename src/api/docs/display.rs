@@ -158,8 +158,8 @@ fn offer_raw_content_types(operation: &mut Value) {
     let text = json!({ "schema": { "type": "string" }, "example": "hello" });
     let file = json!({ "schema": { "type": "string", "format": "binary" } });
     let choices =
-        [("application/json", object), ("text/plain", text), ("application/octet-stream", file)];
-    let choices = choices.map(|(content_type, media)| (content_type.into(), to_value(&media)));
+        [("application/json", object), ("text/plain", text), ("application/octet-stream", file)]
+            .map(|(content_type, media)| (content_type.into(), to_value(&media)));
 
     let body = &mut operation["requestBody"];
     body["description"] = "The message body, with any content type.".into();
@@ -180,6 +180,7 @@ fn field_rows(document: &Value, schema: &Value, prefix: &str) -> String {
     {
         let name = format!("{prefix}{}", name.as_str().unwrap_or_default());
         let description = field["description"].as_str().unwrap_or_default().replace('\n', " ");
+
         let values = resolve_ref(document, field)["enum"].as_sequence().into_iter().flatten();
         let values: Vec<_> =
             values.filter_map(Value::as_str).map(|value| format!("`{value}`")).collect();
@@ -188,6 +189,7 @@ fn field_rows(document: &Value, schema: &Value, prefix: &str) -> String {
         } else {
             format!(" One of {}.", values.join(", "))
         };
+
         rows += &format!("| `{name}` | {}{choice} |\n", description.replace('|', "\\|"));
         rows += &field_rows(document, field, &format!("{name}."));
         rows += &field_rows(document, &field["items"], &format!("{name}[]."));
@@ -205,6 +207,7 @@ fn collapse_errors(document: &Value, responses: &mut Mapping) {
         lines += &format!("- **{status}** {}\n", description.replace('\n', " "));
         false
     });
+
     if !lines.is_empty() {
         let text = folded("Errors", &lines);
         responses.insert(

@@ -71,39 +71,52 @@ pub(super) fn to_topic_change(
 ) -> Result<TopicChange, AwsError> {
     let mut change = TopicChange::default();
     for (name, text) in attributes {
-        let name = name.as_str();
-        let unsupported = |reason: &str| require_empty(name, &text, reason);
-        match name {
-            "DisplayName" => change.display_name = Some(text.clone()),
-            "ContentBasedDeduplication" if is_fifo(topic) || !parse_boolean(name, &text)? => {
-                change.content_dedup = Some(parse_boolean(name, &text)?);
-            }
-            "FifoThroughputScope" if is_fifo(topic) => {
-                change.dedup_scope = Some(parse_choice(name, &text, &DEDUP_SCOPES)?);
-            }
-            "ContentBasedDeduplication" | "FifoThroughputScope" => {
-                unsupported("the topic is not a FIFO topic")?;
-            }
-            "FifoTopic" => {
-                let message = "FifoTopic cannot be changed; create another topic";
-                return Err(AwsError::invalid_parameter(message));
-            }
-            "Policy" if parse_parameter(&text) == Some(default_policy(call, topic)) => {}
-            "Policy" => unsupported("grants control access to a topic")?,
-            "SignatureVersion" if text == "1" => {}
-            "SignatureVersion" => unsupported("notifications are not signed")?,
-            "TracingConfig" if text == "PassThrough" => {}
-            "TracingConfig" => unsupported("trace headers are only passed through")?,
-            "KmsMasterKeyId" => unsupported("messages are encrypted with the broker's own keys")?,
-            "ArchivePolicy" => unsupported("messages are kept and replayed through /v1")?,
-            "DeliveryPolicy" => unsupported("it applies only to HTTP endpoints")?,
-            // Terraform always sets the sample rates.
-            _ if is_feedback(name) && text == "0" => {}
-            _ if is_feedback(name) => unsupported("deliveries are not logged to CloudWatch")?,
-            _ => return Err(unknown(name)),
-        }
+        set_topic_attribute(call, topic, &name, &text, &mut change)?;
     }
     Ok(change)
+}
+
+/// Adds one attribute of `topic` to `change`.
+fn set_topic_attribute(
+    call: &Call<'_>,
+    topic: &str,
+    name: &str,
+    text: &str,
+    change: &mut TopicChange,
+) -> Result<(), AwsError> {
+    let unsupported = |reason: &str| require_empty(name, text, reason);
+    match name {
+        "DisplayName" => change.display_name = Some(text.to_owned()),
+        "ContentBasedDeduplication" if is_fifo(topic) || !parse_boolean(name, text)? => {
+            change.content_dedup = Some(parse_boolean(name, text)?);
+        }
+        "FifoThroughputScope" if is_fifo(topic) => {
+            change.dedup_scope = Some(parse_choice(name, text, &DEDUP_SCOPES)?);
+        }
+        "ContentBasedDeduplication" | "FifoThroughputScope" => {
+            unsupported("the topic is not a FIFO topic")?;
+        }
+        "FifoTopic" => {
+            let message = "FifoTopic cannot be changed; create another topic";
+            return Err(AwsError::invalid_parameter(message));
+        }
+
+        // The remaining attributes have no setting, and accept only a value that changes nothing.
+        "Policy" if parse_parameter(text) == Some(default_policy(call, topic)) => {}
+        "Policy" => unsupported("grants control access to a topic")?,
+        "SignatureVersion" if text == "1" => {}
+        "SignatureVersion" => unsupported("notifications are not signed")?,
+        "TracingConfig" if text == "PassThrough" => {}
+        "TracingConfig" => unsupported("trace headers are only passed through")?,
+        "KmsMasterKeyId" => unsupported("messages are encrypted with the broker's own keys")?,
+        "ArchivePolicy" => unsupported("messages are kept and replayed through /v1")?,
+        "DeliveryPolicy" => unsupported("it applies only to HTTP endpoints")?,
+        // Terraform always sets the sample rates, so a rate of zero is accepted.
+        _ if is_feedback(name) && text == "0" => {}
+        _ if is_feedback(name) => unsupported("deliveries are not logged to CloudWatch")?,
+        _ => return Err(unknown(name)),
+    }
+    Ok(())
 }
 
 /// Returns the policy of a new topic in SNS, which restricts nothing within one account.
@@ -139,6 +152,7 @@ pub(super) fn describe_topic(call: &Call<'_>, topic: &Entry<Topic>) -> Descripti
         ("SubscriptionsPending", "0".to_owned()),
         ("SubscriptionsDeleted", "0".to_owned()),
     ]);
+
     if is_fifo(&topic.name) {
         attributes.insert("FifoTopic", true.to_string());
         attributes.insert("ContentBasedDeduplication", config.content_dedup.to_string());
@@ -179,8 +193,11 @@ pub(super) fn summarize_subscription(
     name: &str,
     subscription: &Subscription,
 ) -> Description {
-    let queue = subscription.deliver_to.as_ref().map(|target| target.name.as_str());
-    let queue = queue.filter(|queue| call.caller.covers(Kind::Queue, queue));
+    let queue = subscription
+        .deliver_to
+        .as_ref()
+        .map(|target| target.name.as_str())
+        .filter(|queue| call.caller.covers(Kind::Queue, queue));
     Description::from([
         ("SubscriptionArn", call.subscription_arn(topic, name)),
         ("TopicArn", call.topic_arn(topic)),

@@ -37,6 +37,7 @@ pub(crate) fn translate(error: AwsError) -> AwsError {
         | "QueueDeletedRecently" => (StatusCode::BAD_REQUEST, "InvalidParameter"),
         _ => (error.status, error.code.trim_start_matches("AWS.SimpleQueueService.")),
     };
+
     let parts = error.message.split_once(": ");
     let renamed = parts.and_then(|(field, rest)| Some(format!("{}: {rest}", parameter(field)?)));
     let message = renamed.unwrap_or(error.message);

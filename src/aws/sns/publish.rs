@@ -67,6 +67,7 @@ pub(super) async fn publish_batch(
     let topic = call.broker.objects.get_topic_for(call.caller, name, Permission::Publish).await?;
     let entries = request.publish_batch_request_entries;
     batch::check_ids(entries.iter().map(|entry| entry.id.as_str()))?;
+
     let mut ids = Vec::new();
     let mut messages = Vec::new();
     for mut entry in entries {
@@ -78,6 +79,7 @@ pub(super) async fn publish_batch(
         messages.push(entry.prepare(call, &topic).map_err(name_entry)?);
         ids.push(id);
     }
+
     let size: usize = messages.iter().map(|message| message.content.size()).sum();
     let limit = topic.value.config.max_message_bytes.max(MESSAGE_BYTES_MAX);
     if usize::try_from(limit).is_ok_and(|limit| size > limit) {
@@ -85,6 +87,7 @@ pub(super) async fn publish_batch(
             "the messages total {size} bytes; publish at most {limit} bytes per batch"
         )));
     }
+
     let mut statuses = store(call, name, messages).await?.into_iter();
     let complete = |id| (id, MessageIds::new(statuses.next(), is_fifo(name)).map_err(translate));
     Ok(BatchResponse::new(ids.into_iter().map(complete))?.with_empty_lists())
@@ -115,12 +118,14 @@ impl Message {
                 ));
             }
         };
+
         let mut content = to_content(body, self.message_attributes)?;
         content.subject = self.subject.map(check_subject).transpose()?;
         content.group = check_id("MessageGroupId", self.message_group_id)?;
         let header = call.trace_header.filter(|header| is_trace_header(header));
         content.aws_trace_header = header.map(str::to_owned);
         content.traceparent.clone_from(&call.ctx.traceparent);
+
         Ok(OutgoingMessage {
             content,
             dedup_id: check_id("MessageDeduplicationId", self.message_deduplication_id)?,

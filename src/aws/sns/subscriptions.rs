@@ -35,6 +35,7 @@ pub(super) async fn subscribe(
         None => call.ctx.audit.set_object("topic", topic),
     }
     call.broker.objects.get_topic_for(call.caller, topic, Permission::Subscribe).await?;
+
     if !request.protocol.eq_ignore_ascii_case("sqs") {
         return Err(AwsError::invalid_parameter(
             "the only supported Protocol is `sqs`; subscribe a queue instead",
@@ -48,22 +49,32 @@ pub(super) async fn subscribe(
         deliver_to: Some(queue.to_owned()),
         ..SubscriptionChange::default()
     };
-    let target = call.broker.objects.get_queue_for(call.caller, queue, Permission::Send).await;
-    if sqs::is_fifo(&target.map_err(error::from_subscribe)?.value.config) && !is_fifo(topic) {
+
+    let target = call
+        .broker
+        .objects
+        .get_queue_for(call.caller, queue, Permission::Send)
+        .await
+        .map_err(error::from_subscribe)?;
+    if sqs::is_fifo(&target.value.config) && !is_fifo(topic) {
         return Err(AwsError::invalid_parameter(
             "Endpoint is a FIFO queue, which cannot subscribe to a standard SNS topic; use a \
              standard queue or a FIFO topic",
         ));
     }
+
     let defaults = DeliveryChange {
         envelope: Some(true),
         ordering: is_fifo(topic).then_some(Ordering::Group),
         ..DeliveryChange::default()
     };
     let name = subscription_name(queue);
-    let subscriptions = &call.broker.subscriptions;
-    let result = subscriptions.declare_link(call.caller, topic, &name, &change, defaults).await;
-    result.map_err(error::from_subscribe)?;
+    call.broker
+        .subscriptions
+        .declare_link(call.caller, topic, &name, &change, defaults)
+        .await
+        .map_err(error::from_subscribe)?;
+
     Ok(json!({ "SubscriptionArn": call.subscription_arn(topic, &name) }))
 }
 

@@ -31,12 +31,14 @@ pub(super) async fn create_topic(
 ) -> Result<Value, AwsError> {
     let CreateTopicRequest { name, mut attributes, tags, data_protection_policy } = request;
     call.ctx.audit.set_object("topic", &name);
+
     let is_fifo = match attributes.remove("FifoTopic") {
         Some(text) => parse_boolean("FifoTopic", &text)?,
         None => false,
     };
     check_new_topic(&name, is_fifo)?;
     require_empty("DataProtectionPolicy", &data_protection_policy, "messages are not scanned")?;
+
     let declaration = TopicDeclaration {
         change: to_topic_change(call, &name, attributes)?,
         defaults: TopicChange {
@@ -48,8 +50,12 @@ pub(super) async fn create_topic(
         tags: to_tags(tags)?,
         ..TopicDeclaration::default()
     };
-    let result = call.broker.objects.ensure_topic(call.caller, &name, declaration).await;
-    result.map_err(error::from_create_topic)?;
+    call.broker
+        .objects
+        .ensure_topic(call.caller, &name, declaration)
+        .await
+        .map_err(error::from_create_topic)?;
+
     Ok(json!({ "TopicArn": call.topic_arn(&name) }))
 }
 

@@ -75,9 +75,11 @@ impl Input {
 /// Fails like [`Input::parse`] and [`Input::decode`].
 pub fn decode_only(target: Option<&[u8]>, body: Bytes) -> Result<(), AwsError> {
     use super::settle::{BatchRequest, ChangeVisibilityEntry};
+
     let target = target.and_then(|target| HeaderValue::from_bytes(target).ok());
     let headers: HeaderMap = target.into_iter().map(|target| (TARGET, target)).collect();
     let input = Input::parse(&headers, &Uri::default(), body)?;
+
     match input.action {
         Action::SendMessage => input.decode::<super::send::Message>().map(drop),
         Action::SendMessageBatch => {

@@ -79,9 +79,10 @@ fn body_text(body: &Body) -> Result<&str, &[u8]> {
 fn attributes(content: &Content) -> BTreeMap<&str, Attribute<'_>> {
     let mut attributes = BTreeMap::new();
     for (name, value) in &content.attributes {
-        let attribute = match is_xml_text(value) {
-            true => Attribute { type_name: content.attribute_type(name), value: value.into() },
-            false => Attribute { type_name: "Binary", value: STANDARD.encode(value).into() },
+        let attribute = if is_xml_text(value) {
+            Attribute { type_name: content.attribute_type(name), value: value.into() }
+        } else {
+            Attribute { type_name: "Binary", value: STANDARD.encode(value).into() }
         };
         attributes.insert(name.as_str(), attribute);
     }
@@ -94,14 +95,18 @@ pub(super) fn added_bytes(content: &Content) -> usize {
     if content.notification.is_none() {
         return 0;
     }
+
     run_cpu_bound(content.memory_size(), || {
         let body = match body_text(&content.body) {
             Ok(text) => 2 * escape_bytes(text),
             Err(bytes) => bytes.len() / 3,
         };
-        let values = content.attributes.values().map(|value| match is_xml_text(value) {
-            true => ATTRIBUTE_BYTES + 2 * escape_bytes(value),
-            false => ATTRIBUTE_BYTES + value.len() / 3,
+        let values = content.attributes.values().map(|value| {
+            if is_xml_text(value) {
+                ATTRIBUTE_BYTES + 2 * escape_bytes(value)
+            } else {
+                ATTRIBUTE_BYTES + value.len() / 3
+            }
         });
         FIELD_BYTES + body + values.sum::<usize>()
     })
@@ -114,6 +119,7 @@ pub(super) fn render(call: &Call<'_>, content: &Content, notification: &Notifica
     let is_fifo = names::is_fifo(topic);
     let base_url = call.base_url;
     let subscription = call.subscription_arn(topic, &notification.subscription);
+
     let mut message_attributes = attributes(content);
     let message = match body_text(&content.body) {
         Ok(text) => Cow::Borrowed(text),
@@ -123,6 +129,7 @@ pub(super) fn render(call: &Call<'_>, content: &Content, notification: &Notifica
             Cow::Owned(STANDARD.encode(bytes))
         }
     };
+
     let envelope = Envelope {
         kind: "Notification",
         message_id: format_uuid(notification.uuid),
@@ -139,11 +146,13 @@ pub(super) fn render(call: &Call<'_>, content: &Content, notification: &Notifica
         unsubscribe_url: format!("{base_url}/?Action=Unsubscribe&SubscriptionArn={subscription}"),
         message_attributes,
     };
+
     let mut json = serde_json::to_string(&envelope).expect("plain data is always serializable");
     if !is_xml_text(&json) {
         json = json.replace('\u{fffe}', "\\ufffe").replace('\u{ffff}', "\\uffff");
     }
-    // Only the length is charged to the memory budget.
+
+    // Only the length is charged to the memory budget, so release the spare capacity.
     json.shrink_to_fit();
     json
 }

@@ -54,6 +54,7 @@ pub(super) fn parse(uri: &Uri, body: &[u8]) -> Result<(Action, Value), AwsError>
     let Some(Value::String(name)) = form.remove("Action") else {
         return Err(AwsError::unknown_operation("the request has no Action parameter; add it"));
     };
+
     let path = uri.path().trim_matches('/');
     let is_queue_path = path.contains('/');
     let is_valid_here = |action: &Action| {
@@ -65,6 +66,7 @@ pub(super) fn parse(uri: &Uri, body: &[u8]) -> Result<(Action, Value), AwsError>
              ListQueues to the path /"
         ))
     })?;
+
     let mut request = to_request(form)?;
     if action.has_queue_url() && !path.is_empty() {
         request.entry("QueueUrl").or_insert_with(|| path.into());
@@ -97,6 +99,7 @@ fn to_request(object: Object) -> Result<Object, AwsError> {
             }
             _ => (name, value),
         };
+
         if request.contains_key(&name) {
             return Err(AwsError::invalid_parameter_value(format!(
                 "{name} is given under two names; remove one of them"
@@ -149,27 +152,32 @@ pub(super) fn encode_as_json(
 /// Converts a result to the JSON form of the Query protocol, in which maps are lists of pairs and
 /// two lists have other names.
 fn to_response(value: Value) -> Value {
-    let to_field = |(name, value): (String, Value)| {
-        let map = MAPS.iter().find(|(_, plural, _)| name == *plural);
-        let value = match (value, map) {
-            (Value::Object(entries), Some(&(_, _, key_name))) => entries
-                .into_iter()
-                .map(|(key, value)| serde_json::json!({ key_name: key, "Value": value }))
-                .collect(),
-            (value, _) => to_response(value),
-        };
-        let name = match name.as_str() {
-            "Messages" => "messages".to_owned(),
-            "QueueUrls" => "queueUrls".to_owned(),
-            _ => name,
-        };
-        (name, value)
-    };
     match value {
-        Value::Object(fields) => Value::Object(fields.into_iter().map(to_field).collect()),
+        Value::Object(fields) => Value::Object(
+            fields.into_iter().map(|(name, value)| to_response_field(name, value)).collect(),
+        ),
         Value::Array(items) => Value::Array(items.into_iter().map(to_response).collect()),
         scalar => scalar,
     }
+}
+
+/// Converts one field of a result for [`to_response`].
+fn to_response_field(name: String, value: Value) -> (String, Value) {
+    let map = MAPS.iter().find(|(_, plural, _)| name == *plural);
+    let value = match (value, map) {
+        (Value::Object(entries), Some(&(_, _, key_name))) => entries
+            .into_iter()
+            .map(|(key, value)| serde_json::json!({ key_name: key, "Value": value }))
+            .collect(),
+        (value, _) => to_response(value),
+    };
+
+    let name = match name.as_str() {
+        "Messages" => "messages".to_owned(),
+        "QueueUrls" => "queueUrls".to_owned(),
+        _ => name,
+    };
+    (name, value)
 }
 
 /// Writes the field `name` of a response to `action`, with one element per item of a list or map.
@@ -179,16 +187,7 @@ fn write_field(xml: &mut String, action: &str, name: &str, value: &Value) {
         (Value::Null, _) => {}
         (Value::String(text), _) => write_text(xml, name, text),
         (Value::Bool(_) | Value::Number(_), _) => write_text(xml, name, &value.to_string()),
-        (Value::Array(items), _) => {
-            let entry = format!("{action}ResultEntry");
-            let name = match name {
-                "Successful" | "Results" => entry.as_str(),
-                "Failed" => "BatchResultErrorEntry",
-                "queueUrls" => "QueueUrl",
-                plural => plural.strip_suffix('s').unwrap_or(plural),
-            };
-            items.iter().for_each(|item| write_field(xml, action, name, item));
-        }
+        (Value::Array(items), _) => write_list(xml, action, name, items),
         (Value::Object(entries), Some((singular, _, key_name))) => {
             for (key, value) in entries {
                 xml.extend(["<", *singular, ">"]);
@@ -204,6 +203,19 @@ fn write_field(xml: &mut String, action: &str, name: &str, value: &Value) {
             xml.extend(["</", name, ">"]);
         }
     }
+}
+
+/// Writes one element for each item of the list `name`, named in the singular.
+fn write_list(xml: &mut String, action: &str, name: &str, items: &[Value]) {
+    let entry = format!("{action}ResultEntry");
+    let item_name = match name {
+        "Successful" | "Results" => entry.as_str(),
+        "Failed" => "BatchResultErrorEntry",
+        "queueUrls" => "QueueUrl",
+        plural => plural.strip_suffix('s').unwrap_or(plural),
+    };
+
+    items.iter().for_each(|item| write_field(xml, action, item_name, item));
 }
 
 #[cfg(test)]

@@ -91,49 +91,9 @@ pub(super) fn parse(
 ) -> Result<QueueChange, AwsError> {
     let mut change = QueueChange::default();
     for (name, text) in attributes {
-        let name = name.as_str();
-        let text = text.as_str();
-        let number = |range: RangeInclusive<i32>| parse_number(name, text, range).map(Some);
-        let reject = |reason: &str| AwsError::invalid_attribute_name(format!("`{name}` {reason}"));
-        match name {
-            _ if scope.is_none() && FIFO_ONLY.contains(&name) => {
-                return Err(reject("applies only to FIFO queues; remove it"));
-            }
-            // An empty value removes the attribute.
-            _ if UNSUPPORTED.contains(&name) && text.is_empty() => {}
-            _ if UNSUPPORTED.contains(&name) => {
-                return Err(reject(
-                    "is not supported; remove it. Messages are always encrypted with the broker's \
-                     own keys",
-                ));
-            }
-            "VisibilityTimeout" => change.lease_seconds = number(0..=43_200)?,
-            "MessageRetentionPeriod" => change.retention_seconds = number(60..=1_209_600)?,
-            "DelaySeconds" => change.delay_seconds = number(0..=900)?,
-            "MaximumMessageSize" => change.max_message_bytes = number(1_024..=1_048_576)?,
-            "ReceiveMessageWaitTimeSeconds" => change.wait_seconds = number(0..=20)?,
-            "RedrivePolicy" => {
-                let (target, max_failures) = parse_redrive_policy(call, text)?;
-                change.dead_letter_queue = Some(target);
-                change.max_failures = Some(max_failures);
-            }
-            "Policy" => change.policy = Some(text.to_owned()),
-            "RedriveAllowPolicy" => change.redrive_allow_policy = Some(text.to_owned()),
-            // Encryption cannot be disabled, and a queue's type cannot be changed.
-            "SqsManagedSseEnabled" => parse_choice(name, text, &[("true", ())])?,
-            "FifoQueue" => {
-                change.ordering = Some(parse_choice(name, text, &[("true", Ordering::Group)])?);
-            }
-            "ContentBasedDeduplication" => {
-                change.content_dedup = Some(parse_choice(name, text, &BOOLEANS)?);
-            }
-            "DeduplicationScope" => change.dedup_scope = Some(parse_choice(name, text, &SCOPES)?),
-            "FifoThroughputLimit" => {
-                change.fifo_throughput_limit = Some(parse_choice(name, text, &THROUGHPUT_LIMITS)?);
-            }
-            _ => return Err(reject("is not an attribute that can be set; check the spelling")),
-        }
+        set_attribute(call, name, text, scope.is_some(), &mut change)?;
     }
+
     if change.fifo_throughput_limit == Some(ThroughputLimit::PerGroup)
         && change.dedup_scope.or(scope) != Some(DedupScope::Group)
     {
@@ -142,6 +102,60 @@ pub(super) fn parse(
         ));
     }
     Ok(change)
+}
+
+/// Adds one attribute to `change`.
+fn set_attribute(
+    call: &Call<'_>,
+    name: &str,
+    text: &str,
+    is_fifo: bool,
+    change: &mut QueueChange,
+) -> Result<(), AwsError> {
+    let number = |range: RangeInclusive<i32>| parse_number(name, text, range).map(Some);
+    let reject = |reason: &str| AwsError::invalid_attribute_name(format!("`{name}` {reason}"));
+
+    match name {
+        _ if !is_fifo && FIFO_ONLY.contains(&name) => {
+            return Err(reject("applies only to FIFO queues; remove it"));
+        }
+        // An empty value removes the attribute.
+        _ if UNSUPPORTED.contains(&name) && text.is_empty() => {}
+        _ if UNSUPPORTED.contains(&name) => {
+            return Err(reject(
+                "is not supported; remove it. Messages are always encrypted with the broker's \
+                     own keys",
+            ));
+        }
+
+        "VisibilityTimeout" => change.lease_seconds = number(0..=43_200)?,
+        "MessageRetentionPeriod" => change.retention_seconds = number(60..=1_209_600)?,
+        "DelaySeconds" => change.delay_seconds = number(0..=900)?,
+        "MaximumMessageSize" => change.max_message_bytes = number(1_024..=1_048_576)?,
+        "ReceiveMessageWaitTimeSeconds" => change.wait_seconds = number(0..=20)?,
+        "RedrivePolicy" => {
+            let (target, max_failures) = parse_redrive_policy(call, text)?;
+            change.dead_letter_queue = Some(target);
+            change.max_failures = Some(max_failures);
+        }
+        "Policy" => change.policy = Some(text.to_owned()),
+        "RedriveAllowPolicy" => change.redrive_allow_policy = Some(text.to_owned()),
+
+        // Encryption cannot be disabled, and a queue's type cannot be changed.
+        "SqsManagedSseEnabled" => parse_choice(name, text, &[("true", ())])?,
+        "FifoQueue" => {
+            change.ordering = Some(parse_choice(name, text, &[("true", Ordering::Group)])?);
+        }
+        "ContentBasedDeduplication" => {
+            change.content_dedup = Some(parse_choice(name, text, &BOOLEANS)?);
+        }
+        "DeduplicationScope" => change.dedup_scope = Some(parse_choice(name, text, &SCOPES)?),
+        "FifoThroughputLimit" => {
+            change.fifo_throughput_limit = Some(parse_choice(name, text, &THROUGHPUT_LIMITS)?);
+        }
+        _ => return Err(reject("is not an attribute that can be set; check the spelling")),
+    }
+    Ok(())
 }
 
 fn parse_number(name: &str, text: &str, range: RangeInclusive<i32>) -> Result<i32, AwsError> {
@@ -212,12 +226,15 @@ pub(super) fn describe(
         ("ReceiveMessageWaitTimeSeconds", config.wait_seconds.to_string()),
         ("SqsManagedSseEnabled", true.to_string()),
     ];
+
     if let Some(stats) = stats {
-        // In SQS, the messages of a dead-letter queue are ordinary messages.
+        // In SQS, the messages of a dead-letter queue are ordinary messages, so they count as
+        // receivable.
         let receivable = stats.ready + stats.dead - stats.dead_in_place;
         let counts = [receivable, stats.leased, stats.delayed + stats.retrying];
         attributes.extend(COUNTS.into_iter().zip(counts.map(|count| count.to_string())));
     }
+
     if let Some(target) = &config.dead_letter_queue
         && config.max_failures > 0
         && call.caller.covers(Kind::Queue, target)
@@ -232,14 +249,17 @@ pub(super) fn describe(
     if let Some(policy) = &config.redrive_allow_policy {
         attributes.push(("RedriveAllowPolicy", policy.as_str().to_owned()));
     }
+
     if is_fifo(config) {
-        // SQS has no name for the scope `sender`.
-        let scope = SCOPES.iter().find(|it| it.1 == config.dedup_scope);
-        let limit = THROUGHPUT_LIMITS.iter().find(|it| it.1 == config.fifo_throughput_limit);
+        // SQS has no name for the scope `sender`, so the attribute is omitted for it.
+        let scope = SCOPES.iter().find(|(_, scope)| *scope == config.dedup_scope);
+        let limit =
+            THROUGHPUT_LIMITS.iter().find(|(_, limit)| *limit == config.fifo_throughput_limit);
         attributes.push(("FifoQueue", true.to_string()));
         attributes.push(("ContentBasedDeduplication", config.content_dedup.to_string()));
-        attributes.extend(scope.map(|it| ("DeduplicationScope", it.0.to_owned())));
-        attributes.extend(limit.map(|it| ("FifoThroughputLimit", it.0.to_owned())));
+        attributes.extend(scope.map(|&(name, _)| ("DeduplicationScope", name.to_owned())));
+        attributes.extend(limit.map(|&(name, _)| ("FifoThroughputLimit", name.to_owned())));
     }
+
     attributes.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }

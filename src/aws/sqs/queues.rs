@@ -67,6 +67,7 @@ fn check_name(name: &str, is_fifo: bool) -> Result<(), AwsError> {
             "QueueName must end with .fifo if and only if the attribute FifoQueue is true",
         ));
     }
+
     if name.len() > NAME_CHARS_MAX
         || stem.unwrap_or(name).contains('.')
         || QueueName::parse(name).is_err()
@@ -101,36 +102,39 @@ async fn check_dead_letter_type(
 /// Converts a broker error, and replaces the names of `/v1` fields with those of SQS.
 fn translate(error: BrokerError) -> AwsError {
     let renamed = match &error {
-        BrokerError::ConfigConflict(differences) => differences.first().map(|it| {
-            let name = queue_attributes::for_setting(it.field).unwrap_or(it.field);
+        BrokerError::ConfigConflict(differences) => differences.first().map(|difference| {
+            let name = queue_attributes::for_setting(difference.field).unwrap_or(difference.field);
             AwsError::queue_name_exists(format!(
                 "the queue already exists and differs in {name}; request its current value, or \
                  change it with SetQueueAttributes or TagQueue"
             ))
         }),
-        BrokerError::Invalid(violations) => violations.first().and_then(|it| {
-            let named =
-                |name: &str| AwsError::invalid_parameter_value(format!("{name}: {}", it.message));
-            match it.field.as_str() {
-                "set" => Some(named("Tags")),
-                "query.cursor" => Some(named("NextToken")),
-                "dead_letter_queue" => Some(named("RedrivePolicy")),
-                "redrive_allow_policy" => Some(named("RedriveAllowPolicy")),
-                "policy" => {
-                    Some(AwsError::invalid_attribute_value(format!("Policy: {}", it.message)))
-                }
-                "delay_seconds" | "retention_seconds" => Some(AwsError::invalid_attribute_value(
-                    "DelaySeconds must not exceed MessageRetentionPeriod; change one of them",
-                )),
-                _ => None,
-            }
-        }),
+        BrokerError::Invalid(violations) => violations
+            .first()
+            .and_then(|violation| rename_violation(&violation.field, &violation.message)),
         _ => None,
     };
+
     let original = AwsError::from(error);
     match renamed {
         Some(renamed) => AwsError { problem: original.problem, ..renamed },
         None => original,
+    }
+}
+
+/// Returns the error for an invalid `/v1` field, if SQS has another name for that field.
+fn rename_violation(field: &str, message: &str) -> Option<AwsError> {
+    let named = |name: &str| AwsError::invalid_parameter_value(format!("{name}: {message}"));
+    match field {
+        "set" => Some(named("Tags")),
+        "query.cursor" => Some(named("NextToken")),
+        "dead_letter_queue" => Some(named("RedrivePolicy")),
+        "redrive_allow_policy" => Some(named("RedriveAllowPolicy")),
+        "policy" => Some(AwsError::invalid_attribute_value(format!("Policy: {message}"))),
+        "delay_seconds" | "retention_seconds" => Some(AwsError::invalid_attribute_value(
+            "DelaySeconds must not exceed MessageRetentionPeriod; change one of them",
+        )),
+        _ => None,
     }
 }
 
@@ -179,11 +183,12 @@ pub(super) async fn list_queues(
     let prefix = request.queue_name_prefix.as_deref().unwrap_or_default();
     let fetch = move |cursor: Option<String>, limit: i32| async move {
         let page = objects.list_queues(caller, None, prefix, cursor.as_deref(), limit).await;
-        page.map(|it| Page {
-            items: it.items.into_iter().map(|it| it.name).collect(),
-            next: it.next,
+        page.map(|page| Page {
+            items: page.items.into_iter().map(|queue| queue.name).collect(),
+            next: page.next,
         })
     };
+
     let page = list_urls(call, request.max_results, request.next_token, fetch).await?;
     Ok(ListQueuesResponse { queue_urls: page.items, next_token: page.next })
 }
@@ -265,6 +270,7 @@ pub(super) async fn get_queue_attributes(
     for name in names {
         queue_attributes::check_readable(name)?;
     }
+
     let is_requested = |name: &str| names.iter().any(|it| it == "All" || it == name);
     let needs_counts = COUNTS.into_iter().any(is_requested);
     let stats = if needs_counts {
@@ -272,6 +278,7 @@ pub(super) async fn get_queue_attributes(
     } else {
         None
     };
+
     let mut attributes = queue_attributes::describe(call, &entry, stats.as_ref());
     attributes.retain(|name, _| is_requested(name));
     Ok(GetAttributesResponse { attributes })

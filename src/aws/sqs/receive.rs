@@ -75,12 +75,14 @@ pub(super) async fn receive_message(
     let config = &queue.value.config;
     let options = request.options(config)?;
     let is_fifo = is_fifo(config);
+
     // The long-poll wait does not count toward the operation timeout.
     let wait = Duration::from_secs(options.wait_seconds.unsigned_abs().into());
     call.ctx.deadline.set(OPERATION_TIMEOUT + wait);
     // A waiting request releases its slot, so that other requests can use it.
     let on_idle = || call.slot.into_iter().for_each(SlotHandle::release);
     let messages = call.broker.receiver.receive(call.caller, source, options, on_idle).await?;
+
     let size = |it: &ReceivedMessage| it.content.memory_size() + envelope::added_bytes(&it.content);
     let payload_bytes = messages.iter().map(size).sum();
     let memory = messages.first().and_then(|message| message.memory.clone());
@@ -96,12 +98,14 @@ impl ReceiveMessageRequest {
         let max_messages = in_range("MaxNumberOfMessages", max_messages, 1..=MESSAGES_MAX)?;
         let wait = self.wait_time_seconds.unwrap_or(config.wait_seconds.min(WAIT_SECONDS_MAX));
         let check_lease = |seconds| in_range("VisibilityTimeout", seconds, 0..=LEASE_SECONDS_MAX);
+
         // SQS ignores the id on a standard queue, so programs may reuse one there.
         let key = self.receive_request_attempt_id.clone().filter(|_| is_fifo(config));
         if key.as_ref().is_some_and(|key| !IdempotencyKey::is_valid(key.as_bytes())) {
             let message = format!("ReceiveRequestAttemptId {}", IdempotencyKey::error_message());
             return Err(AwsError::invalid_parameter_value(message));
         }
+
         Ok(ReceiveRequest {
             max_messages,
             max_per_group: max_messages,
@@ -121,6 +125,7 @@ impl ReceiveMessageRequest {
             Some(mark) => (envelope::render(call, &message.content, &mark), Attributes::new()),
             None => take_payload(&mut message.content, is_selected),
         };
+
         Message {
             message_id: format_uuid(message.uuid),
             receipt_handle: message.receipt,
@@ -145,22 +150,26 @@ impl ReceiveMessageRequest {
         if requested().next().is_none() {
             return BTreeMap::new();
         }
+
         let content = &message.content;
-        // SQS includes the receives from before the message was dead-lettered.
+        // SQS includes the receives from before the message was dead-lettered, so add them.
         let dead_letter = content.dead_letter.as_ref();
         let earlier_count = dead_letter.map_or(0, |it| it.receive_count);
         let count = earlier_count.saturating_add(message.receive_count.unsigned_abs());
-        let first_ms = dead_letter.and_then(|it| it.first_received_ms);
-        let first_ms = first_ms.unwrap_or(message.first_received_ms);
-        // The source may be hidden from the caller, or be a subscription, which has no ARN.
-        let source = dead_letter.map(|it| it.source.as_str());
-        let source = source.filter(|name| !name.is_empty() && !name.contains('/'));
-        // As in SQS. The source may still know the original id, and would drop the dead letter as a
-        // duplicate if a client sent it back.
+        let first_ms =
+            dead_letter.and_then(|it| it.first_received_ms).unwrap_or(message.first_received_ms);
+
+        // Omit a source that is hidden from the caller, or is a subscription, which has no ARN.
+        let source = dead_letter
+            .map(|it| it.source.as_str())
+            .filter(|name| !name.is_empty() && !name.contains('/'));
+        // As in SQS, a dead letter's deduplication id is its message id. The source may still know
+        // the original id, and would drop the dead letter as a duplicate if a client sent it back.
         let dedup_id =
             dead_letter.map(|_| format_uuid(message.uuid)).or_else(|| content.dedup_id.clone());
         // As in SNS, the groups of a FIFO topic do not reach a standard queue.
         let hides_group = !is_fifo && content.topic.as_deref().is_some_and(is_fifo_topic);
+
         let attributes = [
             ("SenderId", Some(message.sender.clone())),
             ("SentTimestamp", Some(message.sent_ms.to_string())),
@@ -172,9 +181,13 @@ impl ReceiveMessageRequest {
             ("AWSTraceHeader", content.aws_trace_header.clone()),
             ("DeadLetterQueueSourceArn", source.map(|name| call.queue_arn(name))),
         ];
+
         let is_requested = |name: &str| requested().any(|it| it == "All" || it == name);
-        let attributes = attributes.into_iter().filter(|(name, _)| is_requested(name));
-        attributes.filter_map(|(name, value)| Some((name, value?))).collect()
+        attributes
+            .into_iter()
+            .filter(|(name, _)| is_requested(name))
+            .filter_map(|(name, value)| Some((name, value?)))
+            .collect()
     }
 }
 

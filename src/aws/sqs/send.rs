@@ -78,6 +78,7 @@ pub(super) async fn send_message_batch(
     let queue = call.queue(&request.queue_url).await?;
     let config = &queue.value.config;
     batch::check_ids(request.entries.iter().map(|entry| entry.id.as_str()))?;
+
     let mut messages = Vec::new();
     let mut results = Vec::new();
     for mut entry in request.entries {
@@ -89,12 +90,14 @@ pub(super) async fn send_message_batch(
         });
         results.push((id, result));
     }
+
     let size: usize = messages.iter().map(|message| message.content.size()).sum();
     if size > BATCH_BYTES_MAX {
         return Err(AwsError::batch_request_too_long(format!(
             "the messages total {size} bytes; send at most {BATCH_BYTES_MAX} bytes per batch"
         )));
     }
+
     let mut statuses = store(call, &queue.name, messages).await?;
     BatchResponse::new(
         results.into_iter().map(|(id, result)| {
@@ -109,14 +112,10 @@ async fn store(
     queue: &str,
     messages: Vec<OutgoingMessage>,
 ) -> Result<impl Iterator<Item = SendStatus> + use<>, AwsError> {
-    let results = match messages.is_empty() {
-        true => Vec::new(),
-        false => {
-            call.broker
-                .producer
-                .send(call.caller, queue, messages, Durability::Quorum, None)
-                .await?
-        }
+    let results = if messages.is_empty() {
+        Vec::new()
+    } else {
+        call.broker.producer.send(call.caller, queue, messages, Durability::Quorum, None).await?
     };
     Ok(results.into_iter().map(|result| result.status))
 }
@@ -144,16 +143,8 @@ impl Message {
         call: &Call<'_>,
         config: &QueueConfig,
     ) -> Result<(OutgoingMessage, Sent), AwsError> {
-        let due = match self.delay_seconds {
-            None => Due::Default,
-            Some(0) if is_fifo(config) => Due::Default,
-            Some(_) if is_fifo(config) => {
-                return Err(AwsError::invalid_parameter_value(
-                    "a FIFO queue does not accept DelaySeconds on a message; set it on the queue",
-                ));
-            }
-            Some(seconds) => Due::After(in_range("DelaySeconds", seconds, 0..=DELAY_SECONDS_MAX)?),
-        };
+        let due = to_due(self.delay_seconds, config)?;
+
         let group = check_id("MessageGroupId", self.message_group_id)?;
         let dedup_id = check_id("MessageDeduplicationId", self.message_deduplication_id)?;
         if dedup_id.is_some() && !is_fifo(config) {
@@ -161,6 +152,7 @@ impl Message {
                 "only a FIFO queue accepts a MessageDeduplicationId; remove it",
             ));
         }
+
         let body = self.message_body;
         let attributes = self.message_attributes.unwrap_or_default();
         let system_attributes = self.message_system_attributes.unwrap_or_default();
@@ -172,11 +164,13 @@ impl Message {
             system_attributes_md5: attributes_md5(&system_attributes),
             sequence_number: None,
         });
+
         let mut content = run_cpu_bound(size, || to_content(body, attributes))?;
         let header = call.trace_header.filter(|header| is_trace_header(header));
         content.aws_trace_header = trace_header(system_attributes)?.or(header.map(str::to_owned));
         content.traceparent.clone_from(&call.ctx.traceparent);
         content.group = group;
+
         let message =
             OutgoingMessage { content, dedup_id, ignores_mismatch: true, due, ttl_seconds: None };
         Ok((message, sent))
@@ -205,5 +199,17 @@ fn trace_header(mut attributes: Attributes) -> Result<Option<String>, AwsError> 
             "MessageSystemAttributes is invalid; set only {TRACE_ATTRIBUTE}, as a String of up to \
              {AWS_TRACE_HEADER_CHARS_MAX} printable ASCII characters"
         ))),
+    }
+}
+
+/// Validates a message's `DelaySeconds`, and returns when the message is due.
+fn to_due(delay_seconds: Option<i32>, config: &QueueConfig) -> Result<Due, AwsError> {
+    match delay_seconds {
+        None => Ok(Due::Default),
+        Some(0) if is_fifo(config) => Ok(Due::Default),
+        Some(_) if is_fifo(config) => Err(AwsError::invalid_parameter_value(
+            "a FIFO queue does not accept DelaySeconds on a message; set it on the queue",
+        )),
+        Some(seconds) => Ok(Due::After(in_range("DelaySeconds", seconds, 0..=DELAY_SECONDS_MAX)?)),
     }
 }

@@ -96,11 +96,13 @@ async fn settle_batch(
     entries: Vec<(String, Result<Settlement, AwsError>)>,
 ) -> Result<BatchResponse<()>, AwsError> {
     batch::check_ids(entries.iter().map(|(id, _)| id.as_str()))?;
+
     let mut results = Vec::new();
     let mut settlements = Vec::new();
     for (id, entry) in entries {
         results.push((id, entry.map(|settlement| settlements.push(settlement))));
     }
+
     if settlements.is_empty() {
         // A missing queue or permission still fails the whole request.
         call.queue(queue_url).await?;
@@ -109,6 +111,7 @@ async fn settle_batch(
         let valid = results.iter_mut().filter(|(_, result)| result.is_ok());
         valid.zip(outcomes).for_each(|((_, result), outcome)| *result = outcome);
     }
+
     BatchResponse::new(results)
 }
 

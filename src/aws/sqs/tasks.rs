@@ -147,12 +147,19 @@ pub(super) async fn start_message_move_task(
     request: StartRequest,
 ) -> Result<StartResponse, AwsError> {
     let from = queue_name(call, "SourceArn", &request.source_arn)?;
-    let to = request.destination_arn.as_deref().filter(|arn| !arn.is_empty());
-    let to = to.map(|arn| queue_name(call, "DestinationArn", arn)).transpose()?;
-    let rate = request.max_number_of_messages_per_second;
-    let rate = rate.map(|rate| in_range("MaxNumberOfMessagesPerSecond", rate, 1..=RATE_MAX));
+    let to = request
+        .destination_arn
+        .as_deref()
+        .filter(|arn| !arn.is_empty())
+        .map(|arn| queue_name(call, "DestinationArn", arn))
+        .transpose()?;
+    let rate = request
+        .max_number_of_messages_per_second
+        .map(|rate| in_range("MaxNumberOfMessagesPerSecond", rate, 1..=RATE_MAX))
+        .transpose()?
+        .map(i32::unsigned_abs);
+
     let move_tasks = &call.broker.move_tasks;
-    let rate = rate.transpose()?.map(i32::unsigned_abs);
     if !move_tasks.is_dead_letter_queue(call.caller, from).await.map_err(translate)? {
         return Err(AwsError::invalid_parameter_value(
             "the queue in SourceArn is not a dead-letter queue; name it in the RedrivePolicy of \
@@ -162,6 +169,7 @@ pub(super) async fn start_message_move_task(
     if let Some(to) = to {
         check_same_type(call, from, to).await?;
     }
+
     let task = move_tasks.start_move_task(call.caller, from, to, rate).await.map_err(translate)?;
     Ok(StartResponse { task_handle: encode_handle(task.id, &call.queue_arn(from)) })
 }
@@ -178,8 +186,13 @@ pub(super) async fn cancel_message_move_task(
     let queue = queue_name(call, "the source in TaskHandle", &arn)?;
     let id = id.to_string();
     call.caller.audit_trail().add_parameter("task", &id);
-    let cancellation = call.broker.move_tasks.cancel_move_task(call.caller, queue, &id);
-    let task = cancellation.await.map_err(translate)?;
+
+    let task = call
+        .broker
+        .move_tasks
+        .cancel_move_task(call.caller, queue, &id)
+        .await
+        .map_err(translate)?;
     // An SDK may repeat a request that succeeded, so a canceled task is not an error.
     if task.state != MoveTaskState::Canceled {
         return Err(AwsError::resource_not_found(
@@ -195,10 +208,15 @@ pub(super) async fn list_message_move_tasks(
 ) -> Result<ListResponse, AwsError> {
     let queue = queue_name(call, "SourceArn", &request.source_arn)?;
     let max = in_range("MaxResults", request.max_results.unwrap_or(1), 1..=HISTORY_MAX as i32)?;
+
     let tasks =
         call.broker.move_tasks.list_move_tasks(call.caller, queue).await.map_err(translate)?;
-    let tasks = tasks.into_iter().take(max.unsigned_abs() as usize);
-    Ok(ListResponse { results: tasks.map(|task| to_entry(call, queue, task)).collect() })
+    let results = tasks
+        .into_iter()
+        .take(max.unsigned_abs() as usize)
+        .map(|task| to_entry(call, queue, task))
+        .collect();
+    Ok(ListResponse { results })
 }
 
 fn to_entry(call: &Call<'_>, queue: &str, task: MoveTask) -> TaskEntry {
@@ -212,6 +230,7 @@ fn to_entry(call: &Call<'_>, queue: &str, task: MoveTask) -> TaskEntry {
         MoveTaskState::Canceled => ("CANCELLED", None, None),
         MoveTaskState::Failed(reason) => ("FAILED", None, Some(reason)),
     };
+
     let to = task.to.filter(|to| !to.name.is_empty());
     TaskEntry {
         task_handle,
