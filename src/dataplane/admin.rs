@@ -33,9 +33,9 @@ impl AdminRoutes {
         auth: Auth,
         /// The queue name.
         queue: Path<QueueSegment>,
-        body: JsonBody<SearchRequest>,
+        JsonBody(body): JsonBody<SearchRequest>,
     ) -> Result<JsonResponse<SearchResult>, Problem> {
-        search_in(&auth, Source::Queue(&queue.0.0), body.0).await
+        search_in(&auth, Source::Queue(&queue), body).await
     }
 
     /// Get a message
@@ -53,8 +53,8 @@ impl AdminRoutes {
         message_id: Path<MessageSegment>,
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let broker = &auth.app.broker;
-        let source = Source::Queue(&queue.0.0);
-        let message = broker.browsing.get_message(&auth.caller, source, &message_id.0.0).await?;
+        let source = Source::Queue(&queue);
+        let message = broker.browsing.get_message(&auth.caller, source, &message_id).await?;
         Ok(message_response(message))
     }
 
@@ -73,8 +73,8 @@ impl AdminRoutes {
         message_id: Path<MessageSegment>,
     ) -> Result<EmptyResponse, Problem> {
         let broker = &auth.app.broker;
-        let source = Source::Queue(&queue.0.0);
-        broker.message_admin.delete_message(&auth.caller, source, &message_id.0.0).await?;
+        let source = Source::Queue(&queue);
+        broker.message_admin.delete_message(&auth.caller, source, &message_id).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -91,16 +91,16 @@ impl AdminRoutes {
         queue: Path<QueueSegment>,
         /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
-        body: JsonBody<RescheduleRequest>,
+        JsonBody(body): JsonBody<RescheduleRequest>,
     ) -> Result<JsonResponse<RescheduleResult>, Problem> {
         let message_admin = &auth.app.broker.message_admin;
-        let future = message_admin.reschedule(
+        let rescheduled = Box::pin(message_admin.reschedule(
             &auth.caller,
-            &queue.0.0,
-            &message_id.0.0,
-            body.0.into_broker(),
-        );
-        let rescheduled = Box::pin(future).await?;
+            &queue,
+            &message_id,
+            body.into_broker(),
+        ))
+        .await?;
         Ok(JsonResponse::ok(RescheduleResult {
             id: rescheduled.id,
             ready_at: Time(rescheduled.ready_ms),
@@ -120,9 +120,9 @@ impl AdminRoutes {
         queue: Path<QueueSegment>,
         /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
-        body: JsonBody<ReleaseRequest>,
+        JsonBody(body): JsonBody<ReleaseRequest>,
     ) -> Result<EmptyResponse, Problem> {
-        force_release(&auth, Source::Queue(&queue.0.0), &message_id.0.0, body.0).await
+        force_release(&auth, Source::Queue(&queue), &message_id, body).await
     }
 
     /// Retry failed messages now
@@ -132,12 +132,12 @@ impl AdminRoutes {
         auth: Auth,
         /// The queue name.
         queue: Path<QueueSegment>,
-        body: JsonBody<RetryRequest>,
+        JsonBody(body): JsonBody<RetryRequest>,
     ) -> Result<JsonResponse<RetryResult>, Problem> {
         let broker = &auth.app.broker;
-        let source = Source::Queue(&queue.0.0);
-        let future = broker.message_admin.retry(&auth.caller, source, body.0.into_broker());
-        Ok(JsonResponse::ok(RetryResult::from_broker(future.await?)))
+        let source = Source::Queue(&queue);
+        let report = broker.message_admin.retry(&auth.caller, source, body.into_broker()).await?;
+        Ok(JsonResponse::ok(RetryResult::from_broker(report)))
     }
 
     /// Redrive dead letters
@@ -147,12 +147,12 @@ impl AdminRoutes {
         auth: Auth,
         /// The queue name.
         queue: Path<QueueSegment>,
-        body: JsonBody<RedriveRequest>,
+        JsonBody(body): JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let broker = &auth.app.broker;
-        let source = Source::Queue(&queue.0.0);
-        let future = broker.moves.redrive(&auth.caller, source, body.0.into_broker());
-        Ok(JsonResponse::ok(RedriveResult::from_broker(future.await?)))
+        let source = Source::Queue(&queue);
+        let report = broker.moves.redrive(&auth.caller, source, body.into_broker()).await?;
+        Ok(JsonResponse::ok(RedriveResult::from_broker(report)))
     }
 
     /// Move messages to another queue
@@ -162,13 +162,15 @@ impl AdminRoutes {
         auth: Auth,
         /// The queue name.
         queue: Path<QueueSegment>,
-        body: JsonBody<MoveRequest>,
+        JsonBody(body): JsonBody<MoveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
-        let MoveRequest { to, max_messages, message_ids } = body.0;
+        let MoveRequest { to, max_messages, message_ids } = body;
         let selection = RedriveRequest { max_messages, message_ids }.into_broker();
-        let future = auth.app.broker.moves.move_messages(&auth.caller, &queue.0.0, &to, selection);
-        let report =
-            Box::pin(future).await.map_err(|error| move_problem(error, Some(to.as_str())))?;
+
+        let moves = &auth.app.broker.moves;
+        let report = Box::pin(moves.move_messages(&auth.caller, &queue, &to, selection))
+            .await
+            .map_err(|error| move_problem(error, Some(to.as_str())))?;
         Ok(JsonResponse::ok(RedriveResult::from_broker(report)))
     }
 }

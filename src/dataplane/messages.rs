@@ -42,22 +42,22 @@ impl MessageRoutes {
         queue: Path<QueueSegment>,
         /// How many replicas must store the messages before the response is sent. Default:
         /// `quorum`.
-        durability: Query<Durability>,
+        Query(durability): Query<Durability>,
         /// Identifies this request. If it is retried with the same key within the queue's
         /// `dedup_window_seconds`, each message is stored only once. The key must have 1 to 128
         /// visible ASCII characters.
         #[oai(name = "Idempotency-Key")]
-        key: IdempotencyKey,
-        body: JsonBody<SendRequest>,
+        IdempotencyKey(key): IdempotencyKey,
+        JsonBody(body): JsonBody<SendRequest>,
     ) -> Result<JsonResponse<SendResponse>, Problem> {
-        let durability = durability.0.unwrap_or(Durability::Quorum).into_broker();
-        let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
+        let durability = durability.unwrap_or(Durability::Quorum).into_broker();
+        let messages = with_traceparent(body.messages, auth.traceparent.as_ref());
+
         let broker = &auth.app.broker;
         let caller = &auth.caller;
-        let queue = queue.0.0.as_str();
-        let key = key.0.as_deref();
-        let results = broker.producer.send(caller, queue, messages, durability, key).await?;
-        send_response(results, "queue", queue).map(JsonResponse::created)
+        let key = key.as_deref();
+        let results = broker.producer.send(caller, &queue, messages, durability, key).await?;
+        send_response(results, "queue", &queue).map(JsonResponse::created)
     }
 
     /// Send a raw message
@@ -68,9 +68,9 @@ impl MessageRoutes {
         queue: Path<QueueSegment>,
         durability: Query<Durability>,
         #[oai(name = "Idempotency-Key")] key: IdempotencyKey,
-        message: RawMessage,
+        RawMessage(message): RawMessage,
     ) -> Result<JsonResponse<SendResponse>, Problem> {
-        let batch = JsonBody(SendRequest { messages: vec![message.0] });
+        let batch = JsonBody(SendRequest { messages: vec![message] });
         self.send(auth, queue, durability, key, batch).await.map_err(with_raw_field_names)
     }
 
@@ -82,20 +82,20 @@ impl MessageRoutes {
         /// The queue name.
         queue: Path<QueueSegment>,
         /// Return only messages in this state.
-        state: Query<MessageState>,
+        Query(state): Query<MessageState>,
         /// Additional data to include: `body`.
-        include: Query<MessageInclude>,
+        Query(include): Query<MessageInclude>,
         /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<MessagePage>, Problem> {
         let broker = &auth.app.broker;
-        let source = Source::Queue(&queue.0.0);
-        let state = state.0.map(IntoBroker::into_broker);
-        let future =
-            broker.browsing.browse(&auth.caller, source, state, cursor.text(), limit.get());
-        Ok(page_response(future.await?, include.0))
+        let source = Source::Queue(&queue);
+        let state = state.map(IntoBroker::into_broker);
+        let page =
+            broker.browsing.browse(&auth.caller, source, state, cursor.text(), limit.get()).await?;
+        Ok(page_response(page, include))
     }
 
     /// Purge a queue
@@ -106,8 +106,8 @@ impl MessageRoutes {
         /// The queue name.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
-        let future = auth.app.broker.purges.purge(&auth.caller, Source::Queue(&queue.0.0));
-        Ok(purge_response(future.await?))
+        let report = auth.app.broker.purges.purge(&auth.caller, Source::Queue(&queue)).await?;
+        Ok(purge_response(report))
     }
 
     /// Receive messages
@@ -121,10 +121,10 @@ impl MessageRoutes {
         /// original request that are still leased. The key must have 1 to 128 visible ASCII
         /// characters and cannot be combined with `auto_ack`.
         #[oai(name = "Idempotency-Key")]
-        key: IdempotencyKey,
-        body: JsonBody<ReceiveRequest>,
+        IdempotencyKey(key): IdempotencyKey,
+        JsonBody(body): JsonBody<ReceiveRequest>,
     ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
-        receive_from(&auth, Source::Queue(&queue.0.0), body.0, key.0).await
+        receive_from(&auth, Source::Queue(&queue), body, key).await
     }
 }
 
@@ -140,12 +140,15 @@ pub(super) async fn receive_from(
         let request = broker::ReceiveRequest { key, ..body.into_broker() };
         return Box::pin(settle_and_receive(auth, source, settlements, request)).await;
     }
+
     let wait_seconds =
         body.wait_seconds.unwrap_or_else(|| broker.sources.default_wait_seconds(source));
     let request = broker::ReceiveRequest { key, wait_seconds, ..body.into_broker() };
-    let wait = u64::try_from(request.wait_seconds).unwrap_or(0);
+
     // The long-poll wait does not count toward the operation timeout.
+    let wait = u64::try_from(request.wait_seconds).unwrap_or(0);
     auth.deadline.set(limits::OPERATION_TIMEOUT + Duration::from_secs(wait));
+
     // A waiting request releases its slot, so that other requests can use it.
     let on_idle = || auth.slot.iter().for_each(SlotHandle::release);
     let messages = broker.receiver.receive(&auth.caller, source, request, on_idle).await?;

@@ -80,14 +80,17 @@ impl Formatter for BodyFormatter {
 fn write_escaped<W: ?Sized + Write>(mut text: &str, out: &mut W) -> io::Result<()> {
     while !text.is_empty() {
         let (block, rest) = text.split_at(text.floor_char_boundary(BLOCK_BYTES));
+
         // Without an early exit, the compiler vectorizes this loop.
         let mut needs_escapes = false;
         for &byte in block.as_bytes() {
             needs_escapes |= (byte < b' ') | (byte == b'"') | (byte == b'\\');
         }
-        match needs_escapes {
-            true => block.serialize(&mut Serializer::with_formatter(&mut *out, Unquoted))?,
-            false => out.write_all(block.as_bytes())?,
+
+        if needs_escapes {
+            block.serialize(&mut Serializer::with_formatter(&mut *out, Unquoted))?;
+        } else {
+            out.write_all(block.as_bytes())?;
         }
         text = rest;
     }

@@ -35,8 +35,8 @@ impl SettlementRoutes {
         settle_one(
             &auth.app.broker,
             &auth.caller,
-            Source::Queue(&queue.0.0),
-            Settlement::new(receipt.0.0, Action::Ack),
+            Source::Queue(&queue),
+            Settlement::new(receipt.into_string(), Action::Ack),
         )
         .await?;
         Ok(EmptyResponse::no_content())
@@ -51,9 +51,9 @@ impl SettlementRoutes {
         queue: Path<QueueSegment>,
         /// The receipt returned by `receive_messages`. Replace the example with your own.
         receipt: Path<ReceiptSegment>,
-        body: JsonBody<LeaseExtension>,
+        JsonBody(body): JsonBody<LeaseExtension>,
     ) -> Result<JsonResponse<LeaseView>, Problem> {
-        extend_one(&auth, Source::Queue(&queue.0.0), receipt.0.0, &body.0).await
+        extend_one(&auth, Source::Queue(&queue), receipt.into_string(), &body).await
     }
 
     /// Release a message
@@ -69,11 +69,11 @@ impl SettlementRoutes {
         queue: Path<QueueSegment>,
         /// The receipt returned by `receive_messages`. Replace the example with your own.
         receipt: Path<ReceiptSegment>,
-        body: JsonBody<ReleaseRequest>,
+        JsonBody(body): JsonBody<ReleaseRequest>,
     ) -> Result<EmptyResponse, Problem> {
-        let source = Source::Queue(&queue.0.0);
-        let ReleaseRequest { outcome, delay_seconds, reason } = body.0;
-        let release = release_settlement(receipt.0.0, outcome, delay_seconds, reason);
+        let source = Source::Queue(&queue);
+        let ReleaseRequest { outcome, delay_seconds, reason } = body;
+        let release = release_settlement(receipt.into_string(), outcome, delay_seconds, reason);
         settle_one(&auth.app.broker, &auth.caller, source, release).await?;
         Ok(EmptyResponse::no_content())
     }
@@ -85,9 +85,9 @@ impl SettlementRoutes {
         auth: Auth,
         /// The queue name.
         queue: Path<QueueSegment>,
-        body: JsonBody<SettlementRequest>,
+        JsonBody(body): JsonBody<SettlementRequest>,
     ) -> Result<JsonResponse<SettlementResponse>, Problem> {
-        settle_all(&auth, Source::Queue(&queue.0.0), body.0).await
+        settle_all(&auth, Source::Queue(&queue), body).await
     }
 }
 
@@ -141,6 +141,7 @@ impl SettlementBatch {
             settlement_result(position, status)
         };
         let outcomes: Vec<_> = self.items.into_iter().map(to_result).collect();
+
         let is_unresolved =
             |result: &SettlementResult| matches!(result.status.as_str(), "unknown" | "rejected");
         let unresolved = outcomes.iter().all(|(result, _)| is_unresolved(result)).then(|| {
@@ -150,17 +151,20 @@ impl SettlementBatch {
                 format!("{}{action}[{index}]", self.prefix)
             })
         });
+
         let failed = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
         let objects: &[(&str, &str)] = match source {
             Source::Queue(name) => &[("queue", name)],
             Source::Subscription { topic, name } => &[("topic", topic), ("subscription", name)],
         };
-        let with_names =
-            |(result, problem): (SettlementResult, Option<Problem>)| SettlementResult {
+        let results = outcomes
+            .into_iter()
+            .map(|(result, problem)| SettlementResult {
                 detail: problem.map(|problem| name_objects(&problem.body.detail, objects)),
                 ..result
-            };
-        let results = outcomes.into_iter().map(with_names).collect();
+            })
+            .collect();
+
         let failed_count = i32::try_from(failed).unwrap_or(i32::MAX);
         (SettlementResponse { results, failed_count }, unresolved)
     }
@@ -175,8 +179,9 @@ pub(super) async fn extend_one(
 ) -> Result<JsonResponse<LeaseView>, Problem> {
     let action = Action::extension(body.lease_seconds, body.fail_on_expiry);
     let settlement = Settlement::new(receipt.clone(), action);
-    let lease = settle_one(&auth.app.broker, &auth.caller, source, settlement).await?;
-    let lease = lease.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
+    let lease = settle_one(&auth.app.broker, &auth.caller, source, settlement)
+        .await?
+        .ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
     Ok(JsonResponse::ok(lease_view(receipt, &lease)))
 }
 
@@ -188,8 +193,10 @@ pub(crate) async fn settle_one(
     settlement: Settlement,
 ) -> Result<Option<ExtendedLease>, Problem> {
     let statuses = broker.settler.settle(caller, source, vec![settlement]).await?;
-    let status = statuses.into_iter().next();
-    let status = status.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
+    let status = statuses
+        .into_iter()
+        .next()
+        .ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
     to_settle_result(status).map_err(|(_, problem)| problem)
 }
 
@@ -201,7 +208,6 @@ pub(super) async fn force_release(
     body: ReleaseRequest,
 ) -> Result<EmptyResponse, Problem> {
     let release = release_settlement(String::new(), body.outcome, body.delay_seconds, body.reason);
-    let future = auth.app.broker.message_admin.force_release(&auth.caller, source, id, release);
-    future.await?;
+    auth.app.broker.message_admin.force_release(&auth.caller, source, id, release).await?;
     Ok(EmptyResponse::no_content())
 }

@@ -43,7 +43,7 @@ pub(crate) fn publish_response(
 }
 
 fn source<'a>(topic: &'a Path<TopicSegment>, name: &'a Path<SubscriptionSegment>) -> Source<'a> {
-    Source::Subscription { topic: &topic.0.0, name: &name.0.0 }
+    Source::Subscription { topic, name }
 }
 
 #[OpenApi(prefix_path = "/v1")]
@@ -57,27 +57,28 @@ impl TopicMessageRoutes {
         topic: Path<TopicSegment>,
         /// How many replicas must store the messages before the response is sent. Default:
         /// `quorum`.
-        durability: Query<Durability>,
+        Query(durability): Query<Durability>,
         /// Whether to reject a message that matches no subscription. Default: `false`.
         require_route: Query<RequireRoute>,
         /// Identifies this request. If it is retried with the same key within the topic's
         /// `dedup_window_seconds`, each message is stored only once. The key must have 1 to 128
         /// visible ASCII characters.
         #[oai(name = "Idempotency-Key")]
-        key: IdempotencyKey,
-        body: JsonBody<SendRequest>,
+        IdempotencyKey(key): IdempotencyKey,
+        JsonBody(body): JsonBody<SendRequest>,
     ) -> Result<JsonResponse<PublishResponse>, Problem> {
-        let durability = durability.0.unwrap_or(Durability::Quorum).into_broker();
-        let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
+        let durability = durability.unwrap_or(Durability::Quorum).into_broker();
+        let messages = with_traceparent(body.messages, auth.traceparent.as_ref());
+
         let broker = &auth.app.broker;
         let caller = &auth.caller;
         let require_route = require_route.get();
-        let key = key.0.as_deref();
+        let key = key.as_deref();
         let results = broker
             .producer
-            .publish(caller, &topic.0.0, messages, durability, require_route, key)
+            .publish(caller, &topic, messages, durability, require_route, key)
             .await?;
-        publish_response(results, &topic.0.0).map(JsonResponse::created)
+        publish_response(results, &topic).map(JsonResponse::created)
     }
 
     /// Publish a raw message
@@ -93,9 +94,9 @@ impl TopicMessageRoutes {
         durability: Query<Durability>,
         require_route: Query<RequireRoute>,
         #[oai(name = "Idempotency-Key")] key: IdempotencyKey,
-        message: RawMessage,
+        RawMessage(message): RawMessage,
     ) -> Result<JsonResponse<PublishResponse>, Problem> {
-        let batch = JsonBody(SendRequest { messages: vec![message.0] });
+        let batch = JsonBody(SendRequest { messages: vec![message] });
         self.publish(auth, topic, durability, require_route, key, batch)
             .await
             .map_err(with_raw_field_names)
@@ -116,9 +117,9 @@ impl TopicMessageRoutes {
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
         /// Return only messages in this state.
-        state: Query<MessageState>,
+        Query(state): Query<MessageState>,
         /// Additional data to include: `body`.
-        include: Query<MessageInclude>,
+        Query(include): Query<MessageInclude>,
         /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
         /// The `next_cursor` of the previous page.
@@ -126,10 +127,10 @@ impl TopicMessageRoutes {
     ) -> Result<JsonResponse<MessagePage>, Problem> {
         let broker = &auth.app.broker;
         let source = source(&topic, &subscription);
-        let state = state.0.map(IntoBroker::into_broker);
-        let future =
-            broker.browsing.browse(&auth.caller, source, state, cursor.text(), limit.get());
-        Ok(page_response(future.await?, include.0))
+        let state = state.map(IntoBroker::into_broker);
+        let page =
+            broker.browsing.browse(&auth.caller, source, state, cursor.text(), limit.get()).await?;
+        Ok(page_response(page, include))
     }
 
     /// Purge a subscription
@@ -146,8 +147,9 @@ impl TopicMessageRoutes {
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<JsonResponse<PurgeResult>, Problem> {
-        let future = auth.app.broker.purges.purge(&auth.caller, source(&topic, &subscription));
-        Ok(purge_response(future.await?))
+        let report =
+            auth.app.broker.purges.purge(&auth.caller, source(&topic, &subscription)).await?;
+        Ok(purge_response(report))
     }
 
     /// Search a subscription's messages
@@ -163,9 +165,9 @@ impl TopicMessageRoutes {
         topic: Path<TopicSegment>,
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        body: JsonBody<SearchRequest>,
+        JsonBody(body): JsonBody<SearchRequest>,
     ) -> Result<JsonResponse<SearchResult>, Problem> {
-        search_in(&auth, source(&topic, &subscription), body.0).await
+        search_in(&auth, source(&topic, &subscription), body).await
     }
 
     /// Retry a subscription's failed messages now
@@ -181,12 +183,12 @@ impl TopicMessageRoutes {
         topic: Path<TopicSegment>,
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        body: JsonBody<RetryRequest>,
+        JsonBody(body): JsonBody<RetryRequest>,
     ) -> Result<JsonResponse<RetryResult>, Problem> {
         let message_admin = &auth.app.broker.message_admin;
         let source = source(&topic, &subscription);
-        let future = message_admin.retry(&auth.caller, source, body.0.into_broker());
-        Ok(JsonResponse::ok(RetryResult::from_broker(future.await?)))
+        let report = message_admin.retry(&auth.caller, source, body.into_broker()).await?;
+        Ok(JsonResponse::ok(RetryResult::from_broker(report)))
     }
 
     /// Redrive a subscription's dead letters
@@ -202,11 +204,11 @@ impl TopicMessageRoutes {
         topic: Path<TopicSegment>,
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        body: JsonBody<RedriveRequest>,
+        JsonBody(body): JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let moves = &auth.app.broker.moves;
         let source = source(&topic, &subscription);
-        let report = moves.redrive(&auth.caller, source, body.0.into_broker()).await?;
+        let report = moves.redrive(&auth.caller, source, body.into_broker()).await?;
         Ok(JsonResponse::ok(RedriveResult::from_broker(report)))
     }
 
@@ -228,7 +230,7 @@ impl TopicMessageRoutes {
     ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
         let broker = &auth.app.broker;
         let source = source(&topic, &subscription);
-        let message = broker.browsing.get_message(&auth.caller, source, &message_id.0.0).await?;
+        let message = broker.browsing.get_message(&auth.caller, source, &message_id).await?;
         Ok(message_response(message))
     }
 
@@ -249,7 +251,7 @@ impl TopicMessageRoutes {
         message_id: Path<MessageSegment>,
     ) -> Result<EmptyResponse, Problem> {
         let source = source(&topic, &subscription);
-        auth.app.broker.message_admin.delete_message(&auth.caller, source, &message_id.0.0).await?;
+        auth.app.broker.message_admin.delete_message(&auth.caller, source, &message_id).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -268,9 +270,9 @@ impl TopicMessageRoutes {
         subscription: Path<SubscriptionSegment>,
         /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
-        body: JsonBody<ReleaseRequest>,
+        JsonBody(body): JsonBody<ReleaseRequest>,
     ) -> Result<EmptyResponse, Problem> {
-        force_release(&auth, source(&topic, &subscription), &message_id.0.0, body.0).await
+        force_release(&auth, source(&topic, &subscription), &message_id, body).await
     }
 
     /// Receive messages from a subscription
@@ -290,10 +292,10 @@ impl TopicMessageRoutes {
         /// original request that are still leased. The key must have 1 to 128 visible ASCII
         /// characters and cannot be combined with `auto_ack`.
         #[oai(name = "Idempotency-Key")]
-        key: IdempotencyKey,
-        body: JsonBody<ReceiveRequest>,
+        IdempotencyKey(key): IdempotencyKey,
+        JsonBody(body): JsonBody<ReceiveRequest>,
     ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
-        receive_from(&auth, source(&topic, &subscription), body.0, key.0).await
+        receive_from(&auth, source(&topic, &subscription), body, key).await
     }
 
     /// Acknowledge a subscription message
@@ -317,7 +319,7 @@ impl TopicMessageRoutes {
             &auth.app.broker,
             &auth.caller,
             source(&topic, &subscription),
-            Settlement::new(receipt.0.0, Action::Ack),
+            Settlement::new(receipt.into_string(), Action::Ack),
         )
         .await?;
         Ok(EmptyResponse::no_content())
@@ -339,9 +341,9 @@ impl TopicMessageRoutes {
         /// The receipt returned by `receive_subscription_messages`. Replace the example with your
         /// own.
         receipt: Path<ReceiptSegment>,
-        body: JsonBody<LeaseExtension>,
+        JsonBody(body): JsonBody<LeaseExtension>,
     ) -> Result<JsonResponse<LeaseView>, Problem> {
-        extend_one(&auth, source(&topic, &subscription), receipt.0.0, &body.0).await
+        extend_one(&auth, source(&topic, &subscription), receipt.into_string(), &body).await
     }
 
     /// Release a subscription message
@@ -360,11 +362,11 @@ impl TopicMessageRoutes {
         /// The receipt returned by `receive_subscription_messages`. Replace the example with your
         /// own.
         receipt: Path<ReceiptSegment>,
-        body: JsonBody<ReleaseRequest>,
+        JsonBody(body): JsonBody<ReleaseRequest>,
     ) -> Result<EmptyResponse, Problem> {
         let source = source(&topic, &subscription);
-        let ReleaseRequest { outcome, delay_seconds, reason } = body.0;
-        let release = release_settlement(receipt.0.0, outcome, delay_seconds, reason);
+        let ReleaseRequest { outcome, delay_seconds, reason } = body;
+        let release = release_settlement(receipt.into_string(), outcome, delay_seconds, reason);
         settle_one(&auth.app.broker, &auth.caller, source, release).await?;
         Ok(EmptyResponse::no_content())
     }
@@ -382,8 +384,8 @@ impl TopicMessageRoutes {
         topic: Path<TopicSegment>,
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        body: JsonBody<SettlementRequest>,
+        JsonBody(body): JsonBody<SettlementRequest>,
     ) -> Result<JsonResponse<SettlementResponse>, Problem> {
-        settle_all(&auth, source(&topic, &subscription), body.0).await
+        settle_all(&auth, source(&topic, &subscription), body).await
     }
 }

@@ -90,17 +90,19 @@ fn parameter_key(placeholder: &str) -> Option<&'static str> {
 fn describe_path(trail: &AuditTrail, template: &str, path: &str, user: Option<&str>) {
     let pairs = template.split('/').zip(path.split('/'));
     let mut names = pairs
-        .filter_map(|(it, value)| Some((parameter_key(it)?, percent_decode(value)?)))
+        .filter_map(|(segment, value)| Some((parameter_key(segment)?, percent_decode(value)?)))
         .map(|(key, name)| match (key, user) {
             ("user" | "grantee", Some(user)) if name == "me" => (key, Cow::Borrowed(user)),
             _ => (key, name),
         })
         .peekable();
+
     let Some((kind, name)) = names.next() else { return };
     match names.next_if(|(key, _)| *key == "subscription") {
         Some((kind, subscription)) => trail.set_object(kind, &format!("{name}/{subscription}")),
         None => trail.set_object(kind, &name),
     }
+
     for (key, name) in names {
         trail.add_parameter(key, &name);
     }

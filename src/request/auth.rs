@@ -81,6 +81,7 @@ fn parse(header: &str) -> Option<Credentials<'_>> {
     if scheme.eq_ignore_ascii_case("bearer") && !rest.is_empty() {
         return Some(Credentials::Bearer(rest));
     }
+
     if scheme.eq_ignore_ascii_case("basic") {
         let bytes = Zeroizing::new(STANDARD.decode(rest).ok()?);
         // Some clients send Latin-1, whose bytes map to the first 256 Unicode code points.
@@ -88,6 +89,7 @@ fn parse(header: &str) -> Option<Credentials<'_>> {
         let text = Zeroizing::new(
             text.unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect()),
         );
+
         let (name, password) = text.split_once(':')?;
         let password = Zeroizing::new(password.to_owned());
         return Some(Credentials::Basic { name: name.to_owned(), password });

@@ -162,6 +162,7 @@ impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
                 body.shrink_to_fit();
             }
         });
+
         let mut response = Response::builder().status(self.status).body(body);
         // Leave room for the headers that the middleware adds.
         response.headers_mut().reserve(8);

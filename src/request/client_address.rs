@@ -18,11 +18,12 @@ pub fn client_address(peer: IpAddr, trusted: &[IpNet], headers: &HeaderMap) -> I
     if !is_proxy(peer, trusted) {
         return peer;
     }
+
     let lines: Vec<&str> =
         headers.get_all(FORWARDED_FOR).iter().map(|line| line.to_str().unwrap_or("?")).collect();
     let mut client = peer;
     for text in lines.iter().rev().flat_map(|line| line.rsplit(',')) {
-        // An unparsable entry cannot have come from a trusted proxy.
+        // An unparsable entry cannot have come from a trusted proxy, so stop there.
         let Ok(address) = text.trim().parse() else { break };
         client = address;
         if !is_proxy(address, trusted) {

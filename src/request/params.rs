@@ -7,12 +7,14 @@ use poem::{Request, RequestBody};
 use poem_openapi::registry::{MetaParamIn, MetaSchema, MetaSchemaRef, Registry};
 use poem_openapi::types::{ParseFromParameter, Type};
 use poem_openapi::{ApiExtractor, ApiExtractorType, ExtractParamOptions};
+use std::ops::Deref;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
 use tertulia_base::names::{
     NAME_PATTERN, NameError, NamePattern, QueueName, ScheduleName, SubscriptionName, TopicName,
     UserName,
 };
+use tertulia_broker::error::BrokerError;
 use tertulia_dto::mismatch::unknown_value;
 use tertulia_dto::problem::Problem;
 use tertulia_dto::validate::NODE_PATTERN;
@@ -50,8 +52,23 @@ pub trait Segment: Sized + Send {
     fn schema() -> MetaSchema;
 }
 
-/// A path parameter.
+/// A path parameter. It dereferences to its value, so that a name can be passed as a `&str`.
 pub struct Path<T>(pub T);
+
+impl<T> Deref for Path<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<T: Into<String>> Path<T> {
+    /// Returns the parameter's text without copying it.
+    pub fn into_string(self) -> String {
+        self.0.into()
+    }
+}
 
 impl<'a, T: Segment> ApiExtractor<'a> for Path<T> {
     const TYPES: &'static [ApiExtractorType] = &[ApiExtractorType::Parameter];
@@ -86,6 +103,20 @@ macro_rules! segments {
         $(#[$doc])*
         pub struct $name(pub String);
 
+        impl Deref for $name {
+            type Target = str;
+
+            fn deref(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(segment: $name) -> Self {
+                segment.0
+            }
+        }
+
         impl Segment for $name {
             fn read(text: &str) -> Result<Self, Problem> {
                 let read: fn(&str) -> Result<(), Problem> = $read;
@@ -112,6 +143,26 @@ fn check_id(field: &str, text: &str) -> Result<(), Problem> {
         Problem::invalid(field, "must be an id of 1 to 128 letters, digits, `_` or `-`", "pattern")
     };
     is_opaque(text, ID_CHARS_MAX).then_some(()).ok_or_else(error)
+}
+
+fn check_message_id(text: &str) -> Result<(), Problem> {
+    if is_opaque(text, ID_CHARS_MAX) { Ok(()) } else { Err(BrokerError::MessageNotFound.into()) }
+}
+
+fn check_receipt(text: &str) -> Result<(), Problem> {
+    if is_opaque(text, limits::RECEIPT_CHARS_MAX) {
+        Ok(())
+    } else {
+        Err(BrokerError::InvalidReceipt.into())
+    }
+}
+
+/// Checks that `text` is a username or `alias`.
+fn check_user(field: &str, text: &str, alias: &str) -> Result<(), Problem> {
+    match UserName::parse(text) {
+        Err(error) if text != alias => Err(Problem::invalid(field, error.to_string(), "name")),
+        _ => Ok(()),
+    }
 }
 
 segments! {
@@ -141,19 +192,13 @@ segments! {
     /// A consumer id.
     ConsumerSegment, |text| check_id("path.consumer_id", text), string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
     /// A message id. A malformed id is reported as `message-not-found`.
-    MessageSegment,
-        |text| match is_opaque(text, ID_CHARS_MAX) {
-            true => Ok(()),
-            false => Err(tertulia_broker::error::BrokerError::MessageNotFound.into()),
-        },
-        string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
+    MessageSegment, check_message_id, string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
     /// A receipt. A malformed receipt is reported as `invalid-receipt`.
-    ReceiptSegment,
-        |text| match is_opaque(text, limits::RECEIPT_CHARS_MAX) {
-            true => Ok(()),
-            false => Err(tertulia_broker::error::BrokerError::InvalidReceipt.into()),
-        },
-        string_schema(OPAQUE_PATTERN, 1, limits::RECEIPT_CHARS_MAX);
+    ReceiptSegment, check_receipt, string_schema(OPAQUE_PATTERN, 1, limits::RECEIPT_CHARS_MAX);
+    /// The owner in the path of a pattern grant: a username, or `me` for the caller.
+    Grantor, |text| check_user("path.username", text, "me"), UserSegment::schema();
+    /// The grantee in the path of a pattern grant: a username, or `*` for all users.
+    Grantee, |text| check_user("path.grantee", text, "*"), GranteeSegment::schema();
 }
 
 impl Segment for Pattern {
@@ -164,40 +209,6 @@ impl Segment for Pattern {
 
     fn schema() -> MetaSchema {
         pattern_schema()
-    }
-}
-
-/// The owner in the path of a pattern grant: a username, or `me` for the caller.
-pub struct Grantor(pub String);
-
-impl Segment for Grantor {
-    fn read(text: &str) -> Result<Self, Problem> {
-        read_user("path.username", text, "me").map(Self)
-    }
-
-    fn schema() -> MetaSchema {
-        UserSegment::schema()
-    }
-}
-
-/// The grantee in the path of a pattern grant: a username, or `*` for all users.
-pub struct Grantee(pub String);
-
-impl Segment for Grantee {
-    fn read(text: &str) -> Result<Self, Problem> {
-        read_user("path.grantee", text, "*").map(Self)
-    }
-
-    fn schema() -> MetaSchema {
-        GranteeSegment::schema()
-    }
-}
-
-/// Checks that `text` is a username or `alias`.
-fn read_user(field: &str, text: &str, alias: &str) -> Result<String, Problem> {
-    match UserName::parse(text) {
-        Err(error) if text != alias => Err(Problem::invalid(field, error.to_string(), "name")),
-        _ => Ok(text.to_owned()),
     }
 }
 
@@ -291,6 +302,7 @@ impl<'a, T: QueryValue> ApiExtractor<'a> for Query<T> {
         let ctx = RequestContext::from_extensions(request);
         let mut values = ctx.query.iter().filter(|(name, _)| name == options.name);
         let field = || format!("query.{}", options.name);
+
         match (values.next(), values.next()) {
             (None, _) => Ok(Self(None)),
             (Some((_, text)), None) => match T::read(text) {
@@ -464,6 +476,7 @@ fn parse_if_match(header: &str) -> Result<Option<String>, Problem> {
     if text == "*" {
         return Ok(None);
     }
+
     let text = text.strip_prefix("W/").unwrap_or(text);
     let bare = text.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(text);
     if is_opaque(bare, ID_CHARS_MAX) {

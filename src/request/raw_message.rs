@@ -71,6 +71,7 @@ impl<'a> ApiExtractor<'a> for RawMessage {
                           HTTP Basic, or a `Content-Type` such as `application/octet-stream`";
             return Err(Problem::new(codes::FORBIDDEN, detail).into());
         }
+
         let fields = read_fields(request)?;
         // The middleware has already read the body and enforced its size limit.
         let bytes = buffered_bytes(body.take()?).await?;
@@ -79,6 +80,7 @@ impl<'a> ApiExtractor<'a> for RawMessage {
         } else {
             run_cpu_bound(bytes.len(), move || fields.with_body(Vec::from(bytes)))
         };
+
         let mut violations = Violations::default();
         violations.check_each("messages", std::slice::from_ref(&message));
         violations.into_result().map_err(with_raw_field_names)?;
@@ -163,6 +165,7 @@ pub fn with_raw_field_names(mut problem: Problem) -> Problem {
             Some(".attribute_types") => "query.attribute_type".to_owned(),
             Some(suffix) => format!("query{suffix}"),
         };
+
         if problem.body.detail.starts_with(error.field.as_str()) {
             problem.body.detail.replace_range(..error.field.len(), &field);
         }

@@ -99,6 +99,7 @@ impl Drop for RunningHandler<'_> {
             let trail = Arc::clone(&self.audit);
             let audit_guard = self.audit.guard();
             trail.set_outcome(AuditOutcome::Unknown, "");
+
             let task = async move {
                 let _guard = audit_guard;
                 let result = work.await;

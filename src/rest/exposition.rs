@@ -5,6 +5,7 @@ use ipnet::IpNet;
 use poem::Request;
 use std::fmt::Write as _;
 use tertulia_broker::messages::browse::MessageStatus;
+use tertulia_broker::messages::stats::depths::Depth;
 use tertulia_broker::{Broker, Caller, Quota};
 use tertulia_dto::problem;
 use tertulia_request::auth::identify;
@@ -32,8 +33,10 @@ pub(super) async fn render(request: &Request) -> Result<String, problem::Problem
         caller if is_open => caller.unwrap_or(None),
         caller => Some(caller?.ok_or_else(problem::no_credentials)?),
     };
+
     ctx.app.broker.message_stats.update_total_metrics();
     ctx.app.broker.workers.update_metrics();
+
     let mut text = (ctx.app.metrics)();
     if let Some(caller) = caller {
         text += &queue_series(&ctx.app.broker, &caller);
@@ -55,36 +58,73 @@ fn gauge_header(name: &str, help: &str) -> String {
 /// replicates a queue exports that queue's series.
 fn queue_series(broker: &Broker, caller: &Caller) -> String {
     let (depths, omitted) = broker.message_stats.visible_depths(caller);
-    let mut messages = gauge_header(
-        "tertulia_queue_messages",
-        "Number of messages in the queue or subscription, by state.",
-    );
-    let mut bytes = gauge_header(
-        "tertulia_queue_bytes",
-        "Stored size of the messages in the queue or subscription, in bytes.",
-    );
-    let mut ages = gauge_header(
-        "tertulia_queue_oldest_age_seconds",
-        "Time since the oldest unsettled message, other than a dead letter, first became due.",
-    );
-    let mut failures = header(
-        "tertulia_queue_failures_total",
-        "counter",
-        "Total number of leases that expired or were released as failed or poison.",
-    );
-    let mut replicas_behind = gauge_header(
-        "tertulia_queue_replicas_behind",
-        "Number of replicas that are offline or lagging.",
-    );
+
+    let mut series = QueueSeries::new();
     for depth in depths {
+        series.add(&depth);
+    }
+
+    let QueueSeries { messages, bytes, ages, failures, replicas_behind } = series;
+    let omitted_header = gauge_header(
+        "tertulia_queues_left_out",
+        "Number of queues and subscriptions omitted from the per-queue series, which cover only those with the most messages.",
+    );
+    format!(
+        "{messages}{bytes}{ages}{failures}{replicas_behind}{omitted_header}tertulia_queues_left_out {omitted}\n"
+    )
+}
+
+/// The text of each per-queue metric. They are kept apart because a metric's lines must be
+/// adjacent.
+struct QueueSeries {
+    messages: String,
+    bytes: String,
+    ages: String,
+    failures: String,
+    replicas_behind: String,
+}
+
+impl QueueSeries {
+    /// Starts each metric with its header.
+    fn new() -> Self {
+        Self {
+            messages: gauge_header(
+                "tertulia_queue_messages",
+                "Number of messages in the queue or subscription, by state.",
+            ),
+            bytes: gauge_header(
+                "tertulia_queue_bytes",
+                "Stored size of the messages in the queue or subscription, in bytes.",
+            ),
+            ages: gauge_header(
+                "tertulia_queue_oldest_age_seconds",
+                "Time since the oldest unsettled message, other than a dead letter, first became due.",
+            ),
+            failures: header(
+                "tertulia_queue_failures_total",
+                "counter",
+                "Total number of leases that expired or were released as failed or poison.",
+            ),
+            replicas_behind: gauge_header(
+                "tertulia_queue_replicas_behind",
+                "Number of replicas that are offline or lagging.",
+            ),
+        }
+    }
+
+    /// Appends the lines of one queue or subscription.
+    fn add(&mut self, depth: &Depth) {
+        let Self { messages, bytes, ages, failures, replicas_behind } = self;
         // Names contain no characters that need escaping in a label.
         let queue = format!("queue=\"{}\"", depth.name);
+
         for (state, count) in
             MessageStatus::ALL.map(MessageStatus::as_str).into_iter().zip(depth.messages)
         {
             let _ =
                 writeln!(messages, "tertulia_queue_messages{{{queue},state=\"{state}\"}} {count}");
         }
+
         let _ = writeln!(failures, "tertulia_queue_failures_total{{{queue}}} {}", depth.failures);
         let _ = writeln!(bytes, "tertulia_queue_bytes{{{queue}}} {}", depth.bytes);
         let _ = writeln!(
@@ -98,13 +138,6 @@ fn queue_series(broker: &Broker, caller: &Caller) -> String {
             depth.replicas_behind
         );
     }
-    let omitted_header = gauge_header(
-        "tertulia_queues_left_out",
-        "Number of queues and subscriptions omitted from the per-queue series, which cover only those with the most messages.",
-    );
-    format!(
-        "{messages}{bytes}{ages}{failures}{replicas_behind}{omitted_header}tertulia_queues_left_out {omitted}\n"
-    )
 }
 
 /// Renders a limit series and a usage series for each configured quota. Only administrators see
@@ -115,6 +148,7 @@ async fn quota_series(broker: &Broker, caller: &Caller) -> String {
         return String::new();
     }
     let usages = join_all(users.iter().map(|user| broker.usage.user_usage(user.id))).await;
+
     let mut limits = gauge_header("tertulia_user_quota", "Configured limit of a user's quota.");
     let mut used = gauge_header("tertulia_user_usage", "Current usage of a user's quota.");
     for (user, usage) in users.iter().zip(usages) {
@@ -128,5 +162,6 @@ async fn quota_series(broker: &Broker, caller: &Caller) -> String {
             }
         }
     }
+
     limits + &used
 }

@@ -8,6 +8,7 @@ use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Cow;
 use std::fmt;
+use std::ops::Deref;
 use tertulia_base::names::NamePattern;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -18,6 +19,14 @@ use zeroize::Zeroizing;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct Pattern(pub NamePattern);
+
+impl Deref for Pattern {
+    type Target = NamePattern;
+
+    fn deref(&self) -> &NamePattern {
+        &self.0
+    }
+}
 
 /// A timestamp in milliseconds since the Unix epoch, serialized as RFC 3339 in UTC with millisecond
 /// precision.
@@ -30,6 +39,7 @@ impl fmt::Display for Time {
         // Timestamps after the year 9999 are clamped to its last day.
         let max_date = OffsetDateTime::new_utc(time::Date::MAX, time::Time::MIDNIGHT);
         let datetime = OffsetDateTime::from_unix_timestamp_nanos(nanos).unwrap_or(max_date);
+
         write!(
             f,
             "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}.{:03}Z",
@@ -56,8 +66,9 @@ impl<'de> Deserialize<'de> for Time {
         let datetime = parse_datetime(&text);
 
         // Timestamps before 1970 are clamped to the epoch.
-        let ms = datetime.map(|datetime| datetime.unix_timestamp_nanos().max(0) / 1_000_000);
-        let ms = ms.and_then(|ms| u64::try_from(ms).ok());
+        let ms = datetime
+            .map(|datetime| datetime.unix_timestamp_nanos().max(0) / 1_000_000)
+            .and_then(|ms| u64::try_from(ms).ok());
 
         let invalid_time =
             || D::Error::custom("must be an RFC 3339 timestamp, such as 2026-01-02T03:04:05.678Z");
@@ -106,8 +117,9 @@ impl<'de> Deserialize<'de> for Base64 {
             }
 
             fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Base64, E> {
-                let bytes = STANDARD.decode(text);
-                let bytes = bytes.map_err(|_| E::custom("must be standard base64 with padding"))?;
+                let bytes = STANDARD
+                    .decode(text)
+                    .map_err(|_| E::custom("must be standard base64 with padding"))?;
                 Ok(Base64(bytes.into()))
             }
         }

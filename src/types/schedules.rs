@@ -136,8 +136,8 @@ pub struct ScheduleView {
 /// Ignores unknown fields both in the settings and in their message.
 fn tolerant_config<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ScheduleConfig, D::Error> {
     let mut fields = serde_json::Map::deserialize(deserializer)?;
-    let message = fields.remove("message").map(tolerant::object).transpose();
-    let message = message.map_err(de::Error::custom)?;
+    let message =
+        fields.remove("message").map(tolerant::object).transpose().map_err(de::Error::custom)?;
     Ok(ScheduleConfig { message, ..tolerant::object(fields).map_err(de::Error::custom)? })
 }
 

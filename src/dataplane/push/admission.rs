@@ -13,7 +13,7 @@ use tertulia_request::auth::authenticate_token;
 use tertulia_request::context::RequestContext;
 use tertulia_request::push_slots::PushSlot;
 use tokio::time::timeout;
-use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
 /// An authenticated caller, with the slot and memory reserved for its connection.
 pub(super) struct AdmittedCaller {
@@ -38,23 +38,13 @@ pub(super) async fn authenticate(
     context: &RequestContext,
 ) -> Result<AdmittedCaller, CloseReason> {
     let broker = &context.app.broker;
-    let first_frame = async {
-        loop {
-            match metered::next(socket).await.map(|read| read.map(|(message, _)| message)) {
-                Some(Ok(Message::Text(text))) => return Ok(text),
-                Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
-                Some(Ok(Message::Close(_))) | None => {
-                    return Err(CloseReason::Closed { is_clean: false });
-                }
-                Some(Ok(_)) => return Err(CloseReason::NotText),
-                Some(Err(error)) => return Err(close_reason(&error)),
-            }
-        }
-    };
     let text = tokio::select! {
-        text = timeout(limits::HELLO_TIMEOUT, first_frame) => text.map_err(|_| CloseReason::Unauthenticated)??,
+    text = timeout(limits::HELLO_TIMEOUT, read_text(socket)) => {
+            text.map_err(|_| CloseReason::Unauthenticated)??
+        }
         () = broker.consumers.stopping() => return Err(CloseReason::ShuttingDown),
     };
+
     let (reference, op) = frames::parse(&text);
     let caller = match op {
         Ok(Op::Hello(hello)) => authenticate_token(hello.token.as_str(), context)
@@ -64,17 +54,37 @@ pub(super) async fn authenticate(
         Ok(_) => Err(tertulia_dto::problem::no_credentials()),
         Err(problem) => Err(problem),
     };
+
     let reason_if_rejected = match &caller {
         Err(problem) if !problem.body.retryable => CloseReason::Unauthenticated,
         _ => CloseReason::Overloaded,
     };
     let admitted = caller.and_then(|caller| AdmittedCaller::admit(caller, context));
+
     let outcome = admitted
         .as_ref()
         .map(|_| FrameResult::NoContent)
         .map_err(|problem| with_request_info(problem.clone(), context));
     let response = frames::encode_response(reference.as_ref(), &outcome);
-    let sent = timeout(limits::HELLO_TIMEOUT, socket.send(Message::text(response))).await;
-    sent.map_err(|_| CloseReason::TimedOut)?.map_err(|_| CloseReason::Failed)?;
+    timeout(limits::HELLO_TIMEOUT, socket.send(Message::text(response)))
+        .await
+        .map_err(|_| CloseReason::TimedOut)?
+        .map_err(|_| CloseReason::Failed)?;
+
     admitted.map_err(|_| reason_if_rejected)
+}
+
+/// Reads the next text frame, skipping pings and pongs.
+async fn read_text(socket: &mut Socket) -> Result<Utf8Bytes, CloseReason> {
+    loop {
+        match metered::next(socket).await.map(|read| read.map(|(message, _)| message)) {
+            Some(Ok(Message::Text(text))) => return Ok(text),
+            Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
+            Some(Ok(Message::Close(_))) | None => {
+                return Err(CloseReason::Closed { is_clean: false });
+            }
+            Some(Ok(_)) => return Err(CloseReason::NotText),
+            Some(Err(error)) => return Err(close_reason(&error)),
+        }
+    }
 }

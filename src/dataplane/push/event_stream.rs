@@ -42,7 +42,8 @@ impl MessageStreamRoutes {
         /// The maximum number of unsettled messages. Defaults to 10.
         max_in_flight: Query<InFlightMax>,
     ) -> Result<EventStream, Problem> {
-        open_stream(&auth, SourceName::Queue(queue.0.0), &lease_seconds, &max_in_flight).await
+        open_stream(&auth, SourceName::Queue(queue.into_string()), &lease_seconds, &max_in_flight)
+            .await
     }
 
     /// Stream messages from a subscription
@@ -63,7 +64,10 @@ impl MessageStreamRoutes {
         /// The maximum number of unsettled messages. Defaults to 10.
         max_in_flight: Query<InFlightMax>,
     ) -> Result<EventStream, Problem> {
-        let source = SourceName::Subscription { topic: topic.0.0, name: subscription.0.0 };
+        let source = SourceName::Subscription {
+            topic: topic.into_string(),
+            name: subscription.into_string(),
+        };
         open_stream(&auth, source, &lease_seconds, &max_in_flight).await
     }
 
@@ -75,7 +79,7 @@ impl MessageStreamRoutes {
         /// The `X-Consumer-Id` header of the event stream. Replace the example with your own.
         consumer_id: Path<ConsumerSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.consumers.cancel_consumer(&auth.caller, &consumer_id.0.0).await?;
+        auth.app.broker.consumers.cancel_consumer(&auth.caller, &consumer_id).await?;
         Ok(EmptyResponse::no_content())
     }
 }
@@ -93,14 +97,17 @@ async fn open_stream(
         lease_seconds: lease_seconds.0.as_ref().map(|seconds| seconds.get()),
         flow_control: FlowControl::Unsettled(usize::try_from(limit).unwrap_or(1)),
     };
+
     let broker = &auth.app.broker;
     let consumer = broker.consumers.consume(auth.caller.clone(), options).await?;
     let slot = auth.app.push_slots.acquire(auth.caller.user, "event_stream")?;
     let id = HeaderValue::try_from(consumer.id()).expect("hex digits are valid in a header value");
+
     let handle = consumer.handle();
     let probe: BusyProbe = Arc::new(move || handle.unsettled() > 0);
     let exemption = StallExemption::new(&probe);
     let feed = EventFeed { consumer, state: FeedState::Initial, _slot: slot, _probe: probe };
+
     let mut stream = EventStream::new(Body::from_bytes_stream(events(feed)));
     stream.0.headers_mut().insert("x-consumer-id", id);
     stream.0.set_data(exemption);
@@ -125,37 +132,44 @@ enum FeedState {
 /// Returns the response body as a stream of events. If the connection closes, the stream is
 /// dropped, which closes its consumer.
 fn events(feed: EventFeed) -> impl Stream<Item = io::Result<Bytes>> + Send {
-    futures_util::stream::unfold(feed, |mut feed| async move {
-        let mut memory = None;
-        let text = match feed.state {
-            // Send a comment immediately so that proxies forward the response headers.
-            FeedState::Initial => {
-                feed.state = FeedState::Open;
-                ": open\n\n".to_owned()
-            }
-            FeedState::Open => {
-                let interval = limits::SSE_KEEPALIVE_INTERVAL;
-                match tokio::time::timeout(interval, feed.consumer.next()).await {
-                    Err(_) => ":\n\n".to_owned(),
-                    Ok(Ok(mut message)) => {
-                        memory = message.memory.take();
-                        run_cpu_bound(message.content.size(), || {
-                            message_event(&ReceivedMessage::from_broker(message))
-                        })
-                    }
-                    Ok(Err(stop_reason)) => {
-                        feed.state = FeedState::Closing;
-                        closing_event(stop_reason)
-                    }
+    futures_util::stream::unfold(feed, next_event)
+}
+
+/// Waits for the next event, and returns it with the feed. Returns `None` after the last event.
+async fn next_event(mut feed: EventFeed) -> Option<(io::Result<Bytes>, EventFeed)> {
+    let mut memory = None;
+    let text = match feed.state {
+        // Send a comment immediately so that proxies forward the response headers.
+        FeedState::Initial => {
+            feed.state = FeedState::Open;
+            ": open\n\n".to_owned()
+        }
+
+        FeedState::Open => {
+            let interval = limits::SSE_KEEPALIVE_INTERVAL;
+            match tokio::time::timeout(interval, feed.consumer.next()).await {
+                // Keep an idle connection alive with an empty comment.
+                Err(_) => ":\n\n".to_owned(),
+                Ok(Ok(mut message)) => {
+                    memory = message.memory.take();
+                    run_cpu_bound(message.content.size(), || {
+                        message_event(&ReceivedMessage::from_broker(message))
+                    })
+                }
+                Ok(Err(stop_reason)) => {
+                    feed.state = FeedState::Closing;
+                    closing_event(stop_reason)
                 }
             }
-            FeedState::Closing => {
-                feed.consumer.close(CloseMode::Disconnected).await;
-                return None;
-            }
-        };
-        Some((Ok(attach_reservation(Bytes::from(text), memory)), feed))
-    })
+        }
+
+        FeedState::Closing => {
+            feed.consumer.close(CloseMode::Disconnected).await;
+            return None;
+        }
+    };
+
+    Some((Ok(attach_reservation(Bytes::from(text), memory)), feed))
 }
 
 fn message_event(message: &ReceivedMessage) -> String {

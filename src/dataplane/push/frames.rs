@@ -109,6 +109,7 @@ pub(super) fn parse(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
         Ok(envelope) => envelope,
         Err(problem) => return (None, Err(problem)),
     };
+
     let op = match envelope.op.as_deref() {
         Some("hello") => decode_op(text, Op::Hello),
         Some("send") => decode_op(text, Op::Send),
@@ -204,6 +205,7 @@ fn validate_source(violations: &mut Violations, frame: &Subscribe) {
         let message = "specify either `queue`, or both `topic` and `subscription`";
         violations.add(field, message.to_owned(), "required");
     }
+
     if let Some(name) = &frame.queue {
         validate_queue(violations, name);
     }

@@ -7,7 +7,7 @@ use crate::settlements::settle_one;
 use crate::topic_messages::publish_response;
 use std::sync::Arc;
 use tertulia_broker::error::BrokerError;
-use tertulia_broker::{Action, Broker, Caller, Durability, Settlement, Source};
+use tertulia_broker::{Action, Broker, Caller, Durability, ExtendedLease, Settlement, Source};
 use tertulia_dto::convert::IntoBroker;
 use tertulia_dto::problem::Problem;
 use tertulia_dto::settlements::{lease_view, release_settlement};
@@ -42,53 +42,86 @@ pub(super) async fn execute(
     op: Op,
 ) -> Result<FrameResult, Problem> {
     broker.access.revalidate(caller).await?;
-    let settle = async |settlement: Settlement| {
-        let source = broker.settler.receipt_source(&settlement.receipt).await;
-        let source =
-            source.inspect_err(|it| caller.audit_trail().log_denial("settle", None, it))?;
-        let result = settle_one(broker, caller, source.as_source(), settlement).await;
-        result.inspect_err(|problem| log_settle_denial(caller, source.as_source(), problem))
-    };
-    let log_denial = |operation: &'static str, object: (&str, &str), error: &BrokerError| {
-        caller.audit_trail().log_denial(operation, Some(object), error);
-    };
+
     match op {
-        Op::Send(frame) => {
-            let messages = frame.messages.into_iter().map(IntoBroker::into_broker).collect();
-            let key = frame.idempotency_key.as_deref();
-            let result =
-                broker.producer.send(caller, &frame.queue, messages, Durability::Quorum, key).await;
-            let result = result.inspect_err(|it| log_denial("send", ("queue", &frame.queue), it));
-            send_response(result.map_err(to_frame_problem)?, "queue", &frame.queue)
-                .map(FrameResult::Sent)
-                .map_err(|problem| problem.with_name("queue", &frame.queue))
-        }
-        Op::Publish(frame) => {
-            let messages = frame.messages.into_iter().map(IntoBroker::into_broker).collect();
-            let durability = Durability::Quorum;
-            let key = frame.idempotency_key.as_deref();
-            let publish =
-                broker.producer.publish(caller, &frame.topic, messages, durability, false, key);
-            let result =
-                publish.await.inspect_err(|it| log_denial("publish", ("topic", &frame.topic), it));
-            publish_response(result.map_err(to_frame_problem)?, &frame.topic)
-                .map(FrameResult::Published)
-                .map_err(|problem| problem.with_name("topic", &frame.topic))
-        }
-        Op::Ack(frame) => settle(Settlement::new(frame.receipt, Action::Ack))
+        Op::Send(frame) => send(broker, caller, frame).await,
+        Op::Publish(frame) => publish(broker, caller, frame).await,
+        Op::Ack(frame) => settle(broker, caller, Settlement::new(frame.receipt, Action::Ack))
             .await
             .map(|_| FrameResult::NoContent),
         Op::Release(frame) => {
             let release =
                 release_settlement(frame.receipt, frame.outcome, frame.delay_seconds, frame.reason);
-            settle(release).await.map(|_| FrameResult::NoContent)
+            settle(broker, caller, release).await.map(|_| FrameResult::NoContent)
         }
         Op::Extend(frame) => {
             let action = Action::Extend { lease_seconds: frame.lease_seconds };
             let settlement = Settlement::new(frame.receipt.clone(), action);
-            let lease = settle(settlement).await?.ok_or_else(frames::internal_error)?;
+            let lease =
+                settle(broker, caller, settlement).await?.ok_or_else(frames::internal_error)?;
             Ok(FrameResult::Lease(lease_view(frame.receipt, &lease)))
         }
         _ => Err(frames::internal_error()),
     }
+}
+
+async fn send(
+    broker: &Broker,
+    caller: &Caller,
+    frame: frames::Send,
+) -> Result<FrameResult, Problem> {
+    let queue = frame.queue.as_str();
+    let messages = frame.messages.into_iter().map(IntoBroker::into_broker).collect();
+    let key = frame.idempotency_key.as_deref();
+
+    let results = broker
+        .producer
+        .send(caller, queue, messages, Durability::Quorum, key)
+        .await
+        .inspect_err(|error| caller.audit_trail().log_denial("send", Some(("queue", queue)), error))
+        .map_err(to_frame_problem)?;
+
+    send_response(results, "queue", queue)
+        .map(FrameResult::Sent)
+        .map_err(|problem| problem.with_name("queue", queue))
+}
+
+async fn publish(
+    broker: &Broker,
+    caller: &Caller,
+    frame: frames::Publish,
+) -> Result<FrameResult, Problem> {
+    let topic = frame.topic.as_str();
+    let messages = frame.messages.into_iter().map(IntoBroker::into_broker).collect();
+    let key = frame.idempotency_key.as_deref();
+
+    let results = broker
+        .producer
+        .publish(caller, topic, messages, Durability::Quorum, false, key)
+        .await
+        .inspect_err(|error| {
+            caller.audit_trail().log_denial("publish", Some(("topic", topic)), error)
+        })
+        .map_err(to_frame_problem)?;
+
+    publish_response(results, topic)
+        .map(FrameResult::Published)
+        .map_err(|problem| problem.with_name("topic", topic))
+}
+
+/// Settles one lease. A frame names no queue or subscription, so the receipt determines it.
+async fn settle(
+    broker: &Broker,
+    caller: &Caller,
+    settlement: Settlement,
+) -> Result<Option<ExtendedLease>, Problem> {
+    let source = broker
+        .settler
+        .receipt_source(&settlement.receipt)
+        .await
+        .inspect_err(|error| caller.audit_trail().log_denial("settle", None, error))?;
+
+    settle_one(broker, caller, source.as_source(), settlement)
+        .await
+        .inspect_err(|problem| log_settle_denial(caller, source.as_source(), problem))
 }

@@ -60,6 +60,7 @@ pub(super) async fn close(socket: &mut Socket, mut outbox: Outbox, reason: Close
             Some((1013, "you have reached your connection or memory limit on this node"))
         }
     };
+
     let close_handshake = async {
         if reason == CloseReason::ShuttingDown {
             outbox.push(Message::text(frames::CLOSING), None);
@@ -69,6 +70,7 @@ pub(super) async fn close(socket: &mut Socket, mut outbox: Outbox, reason: Close
             let frame = CloseFrame { code: code.into(), reason: text.into() };
             let _ = socket.close(Some(frame)).await;
         }
+
         while let Some(Ok(_)) = metered::next(socket).await {}
         let _ = socket.get_mut().shutdown().await;
     };

@@ -46,27 +46,23 @@ use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 pub async fn connect(request: Request) -> poem::Result<Response> {
     let context = RequestContext::from_extensions(&request);
     let key = validate_handshake(&request)?;
-    // API key scopes are checked separately for each operation.
+
+    // API key scopes are checked separately for each operation, not here.
     let caller = identify(&request, &context).await?;
-    let client = match caller {
-        Some(caller) => NewClient::Authenticated(AdmittedCaller::admit(caller, &context)?),
-        None => {
-            let account = context.app.broker.memory.anonymous_account(context.address);
-            let reservation = metered::reserve(&account)
-                .map_err(|error| Problem::from(BrokerError::from(error)))?;
-            NewClient::Anonymous(account, reservation)
-        }
-    };
+    let client = NewClient::admit(caller, &context)?;
+
     let (Some(connection_tasks), Some(slot_handle)) =
         (request.data::<ConnectionTasks>(), request.data::<SlotHandle>())
     else {
         return Err(invalid_handshake("header.Upgrade").into());
     };
     let upgrade = request.take_upgrade().map_err(|_| invalid_handshake("header.Upgrade"))?;
+
     let busy = BusyFlag::new();
     let exemption = StallExemption::new(&busy.probe);
     let pending = PendingUpgrade { context, upgrade, slot_handle: slot_handle.clone(), busy };
     connection_tasks.serve(pending.serve(client, connection_tasks.clone()));
+
     Ok(Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(CONNECTION, "upgrade")
@@ -98,6 +94,19 @@ enum NewClient {
     Anonymous(Account, Reservation),
 }
 
+impl NewClient {
+    /// Reserves memory for the connection, from the anonymous pool if there is no `caller` yet.
+    fn admit(caller: Option<Caller>, context: &RequestContext) -> Result<Self, Problem> {
+        if let Some(caller) = caller {
+            return AdmittedCaller::admit(caller, context).map(Self::Authenticated);
+        }
+
+        let account = context.app.broker.memory.anonymous_account(context.address);
+        let reservation = metered::reserve(&account).map_err(BrokerError::from)?;
+        Ok(Self::Anonymous(account, reservation))
+    }
+}
+
 /// A connection that is being upgraded.
 struct PendingUpgrade {
     context: RequestContext,
@@ -109,6 +118,7 @@ struct PendingUpgrade {
 impl PendingUpgrade {
     async fn serve(self, client: NewClient, tasks: ConnectionTasks) {
         let Ok(Ok(stream)) = timeout(limits::HANDSHAKE_TIMEOUT, self.upgrade).await else { return };
+
         let (AdmittedCaller { caller, slot, account, reservation }, stream) = match client {
             NewClient::Authenticated(admitted) => (admitted, stream),
             NewClient::Anonymous(account, reservation) => {
@@ -120,6 +130,7 @@ impl PendingUpgrade {
                 }
             }
         };
+
         let stream = MeteredStream::new(stream, account, reservation);
         let socket = stream.into_authenticated_socket(self.context.app.max_body_bytes).await;
         let connection = WebSocketSession {
@@ -192,25 +203,15 @@ impl WebSocketSession {
             let error = BrokerError::Unauthenticated;
             self.caller.audit_trail().log_denial("reauthorize", None, &error);
         }
+
         let close_mode = match reason {
             CloseReason::Closed { is_clean: true }
             | CloseReason::Unauthenticated
             | CloseReason::Overloaded => CloseMode::Requeue,
             _ => CloseMode::Disconnected,
         };
-        // A consumer that is waiting for a message is owned by its future in `pulls`. Cancel it
-        // through its handle, so that the future completes and returns it.
-        let mut consumers = std::mem::take(&mut self.stopped_consumers);
-        consumers.extend(self.writing_consumers.drain(..).map(|(_, consumer)| consumer));
-        for handle in self.consumers.values() {
-            handle.cancel();
-        }
-        while let Some(PullResult { consumer, result, .. }) = self.pulls.next().await {
-            if let Ok(message) = result {
-                consumer.withdraw(&message);
-            }
-            consumers.push(consumer);
-        }
+        let consumers = self.take_consumers().await;
+
         let outbox = std::mem::take(&mut self.outbox);
         let operations = &mut self.operations;
         let socket = &mut self.socket;
@@ -222,12 +223,33 @@ impl WebSocketSession {
         tokio::join!(release, close(socket, outbox, reason));
     }
 
+    /// Stops all deliveries, and returns every consumer of the connection.
+    async fn take_consumers(&mut self) -> Vec<Consumer> {
+        let mut consumers = std::mem::take(&mut self.stopped_consumers);
+        consumers.extend(self.writing_consumers.drain(..).map(|(_, consumer)| consumer));
+
+        // A consumer that is waiting for a message is owned by its future in `pulls`. Cancel it
+        // through its handle, so that the future completes and returns it.
+        for handle in self.consumers.values() {
+            handle.cancel();
+        }
+        while let Some(PullResult { consumer, result, .. }) = self.pulls.next().await {
+            if let Ok(message) = result {
+                consumer.withdraw(&message);
+            }
+            consumers.push(consumer);
+        }
+
+        consumers
+    }
+
     /// Reads frames, delivers messages and sends responses until the connection must close.
     async fn event_loop(&mut self) -> Result<std::convert::Infallible, CloseReason> {
         let broker = self.context.app.broker.clone();
         let mut ticks = tokio::time::interval(limits::CONSUMER_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut last_ping = Instant::now();
+
         loop {
             let can_read = self.operations.has_capacity();
             tokio::select! {
@@ -239,17 +261,20 @@ impl WebSocketSession {
                         self.outbox.push(Message::Ping(bytes::Bytes::new()), None);
                     }
                 }
+
                 Some(response) = self.operations.next() => {
                     for response in std::iter::once(response).chain(self.operations.take_ready().await) {
                         self.outbox.push(Message::text(response), None);
                     }
                 }
+
                 Some(result) = self.pulls.next() => {
                     self.deliver(result)?;
                     while let Some(Some(result)) = self.pulls.next().now_or_never() {
                         self.deliver(result)?;
                     }
                 }
+
                 progress = self.outbox.exchange(&mut self.socket, can_read) => match progress {
                     Ok(Progress::Flushed(elapsed)) => self.resume_after_flush(elapsed),
                     Ok(Progress::Received(read)) => self.handle_incoming(read).await?,
@@ -265,6 +290,7 @@ impl WebSocketSession {
         if !self.context.app.broker.access.is_credential_valid(&self.caller) {
             return Err(CloseReason::Unauthenticated);
         }
+
         self.stopped_consumers.retain(|consumer| consumer.handle().unsettled() > 0);
         let is_busy = !self.stopped_consumers.is_empty()
             || self.consumers.values().any(|consumer| consumer.unsettled() > 0);
@@ -272,6 +298,7 @@ impl WebSocketSession {
         if is_busy {
             self.record_activity();
         }
+
         if self.last_received.elapsed() >= limits::WEBSOCKET_IDLE_TIMEOUT {
             return Err(CloseReason::TimedOut);
         }
@@ -296,45 +323,56 @@ impl WebSocketSession {
         self.pulls.extend(consumers.map(|(id, consumer)| pull(id, consumer)));
     }
 
+    /// Queues the message that a consumer has pulled, or handles the reason why it has stopped.
     fn deliver(&mut self, pulled: PullResult) -> Result<(), CloseReason> {
         let PullResult { id, consumer, result } = pulled;
-        match result {
-            Ok(mut message) => {
-                let memory = message.memory.take();
-                let text = run_cpu_bound(message.content.size(), || {
-                    frames::encode_message(&format!("c{id}"), &FromBroker::from_broker(message))
-                });
-                self.outbox.push(Message::text(text), memory);
-                if self.outbox.is_full() {
-                    self.writing_consumers.push((id, consumer));
-                } else {
-                    self.pulls.push(pull(id, consumer));
-                }
-            }
-            Err(stop_reason) => {
-                self.consumers.remove(&id);
-                self.stopped_consumers.push(consumer);
-                match stop_reason {
-                    StopReason::Stopping => return Err(CloseReason::ShuttingDown),
-                    StopReason::Cancelled => {}
-                    StopReason::Rejected(BrokerError::Unauthenticated) => {
-                        return Err(CloseReason::Unauthenticated);
-                    }
-                    StopReason::Rejected(error) => {
-                        let problem = with_request_info(error.into(), &self.context);
-                        let text = frames::encode_ended(&format!("c{id}"), &problem);
-                        self.outbox.push(Message::text(text), None);
-                    }
-                }
-            }
+        let mut message = match result {
+            Ok(message) => message,
+            Err(reason) => return self.stop_consumer(id, consumer, reason),
+        };
+
+        let memory = message.memory.take();
+        let text = run_cpu_bound(message.content.size(), || {
+            frames::encode_message(&format!("c{id}"), &FromBroker::from_broker(message))
+        });
+        self.outbox.push(Message::text(text), memory);
+
+        if self.outbox.is_full() {
+            self.writing_consumers.push((id, consumer));
+        } else {
+            self.pulls.push(pull(id, consumer));
         }
         Ok(())
+    }
+
+    /// Sets aside a consumer that has stopped. Fails if `reason` ends the whole connection.
+    fn stop_consumer(
+        &mut self,
+        id: u32,
+        consumer: Consumer,
+        reason: StopReason,
+    ) -> Result<(), CloseReason> {
+        self.consumers.remove(&id);
+        self.stopped_consumers.push(consumer);
+
+        match reason {
+            StopReason::Stopping => Err(CloseReason::ShuttingDown),
+            StopReason::Cancelled => Ok(()),
+            StopReason::Rejected(BrokerError::Unauthenticated) => Err(CloseReason::Unauthenticated),
+            StopReason::Rejected(error) => {
+                let problem = with_request_info(error.into(), &self.context);
+                let text = frames::encode_ended(&format!("c{id}"), &problem);
+                self.outbox.push(Message::text(text), None);
+                Ok(())
+            }
+        }
     }
 
     async fn handle_incoming(&mut self, read: Incoming) -> Result<(), CloseReason> {
         let read = read.ok_or(CloseReason::Closed { is_clean: false })?;
         let (message, reservation) = read.map_err(|error| close_reason(&error))?;
         self.record_activity();
+
         match message {
             Message::Close(frame) => {
                 let is_clean = frame.is_some_and(|frame| u16::from(frame.code) == 1000);
@@ -356,6 +394,7 @@ impl WebSocketSession {
         let parsers = &self.context.app.parsers;
         let bytes = text.len();
         let (reference, op) = parsers.run(bytes, move || frames::parse(&text)).await;
+
         let rate_check = self.context.app.broker.access.count_request(&self.caller);
         let outcome = match rate_check.map_err(Problem::from).and(op) {
             Ok(Op::Subscribe(request)) => self.subscribe(request).await,
@@ -376,6 +415,7 @@ impl WebSocketSession {
             },
             Err(problem) => Err(problem),
         };
+
         let outcome = outcome.map_err(|problem| with_request_info(problem, &self.context));
         self.operations.add_unsent();
         self.outbox
@@ -397,6 +437,7 @@ impl WebSocketSession {
         let (result_tx, result_rx) = oneshot::channel();
         let ticket = self.groups.enqueue(&op);
         let weight = pipeline::weight(&op, frame_bytes, ticket.must_wait());
+
         self.tasks.spawn(async move {
             let _guard = ticket.wait().await;
             // A closed channel means that the client has already received a timeout for this
@@ -409,6 +450,7 @@ impl WebSocketSession {
             drop(reservation);
             drop(permit);
         });
+
         let context = self.context.clone();
         self.operations.push(weight, async move {
             let outcome = match timeout(limits::OPERATION_TIMEOUT, result_rx).await {
@@ -428,15 +470,22 @@ impl WebSocketSession {
                 BrokerError::QuotaExceeded { resource: "consumers per connection", limit }.into()
             );
         }
+
         let source = request.source().ok_or_else(frames::internal_error)?;
         let options = ConsumerOptions {
             source: source.clone(),
             lease_seconds: request.lease_seconds,
             flow_control: FlowControl::Credit(usize::try_from(request.credit).unwrap_or(0)),
         };
-        let result = self.context.app.broker.consumers.consume(self.caller.clone(), options).await;
-        let consumer = result
-            .inspect_err(|it| source.as_source().log_denial(&self.caller, "subscribe", it))?;
+        let consumer = self
+            .context
+            .app
+            .broker
+            .consumers
+            .consume(self.caller.clone(), options)
+            .await
+            .inspect_err(|error| source.as_source().log_denial(&self.caller, "subscribe", error))?;
+
         self.last_consumer_id += 1;
         let id = self.last_consumer_id;
         self.consumers.insert(id, consumer.handle());

@@ -6,7 +6,7 @@ use crate::spec::assemble::{info, map, to_value};
 use serde_json::json;
 use serde_yaml_ng::{Mapping, Value};
 use std::sync::LazyLock;
-use tertulia_request::legacy::{MOM_OPERATIONS, MomOperation, Schema};
+use tertulia_request::legacy::{MOM_OPERATIONS, MomOperation, Parameter, Schema};
 
 /// The document's title.
 pub const TITLE: &str = "Tertulia: MOM routes";
@@ -39,6 +39,7 @@ fn document() -> Value {
         let method = op.method.to_lowercase();
         paths.insert(op.path.into(), map([(method.as_str(), operation(op))]));
     }
+
     map([
         ("openapi", "3.0.3".into()),
         ("info", info(TITLE, INTRODUCTION)),
@@ -58,41 +59,49 @@ fn document() -> Value {
 }
 
 fn operation(op: &MomOperation) -> Value {
+    let requirement =
+        if op.requires_auth() { "Requires a session." } else { "Public: no session required." };
+    let description = [op.description, requirement].join("\n\n");
+
     let mut operation = Mapping::new();
     operation.insert("tags".into(), to_value(&["mom"]));
     operation.insert("summary".into(), op.summary.into());
-    let requirement =
-        if op.requires_auth() { "Requires a session." } else { "Public: no session required." };
-    operation
-        .insert("description".into(), [op.description, requirement].join("\n\n").trim().into());
+    operation.insert("description".into(), description.trim().into());
     operation.insert("operationId".into(), op.name.into());
+
     let security = if op.requires_auth() {
         json!([{ "bearer": [] }, { "cookie": [] }, { "basic": [] }])
     } else {
         json!([])
     };
     operation.insert("security".into(), to_value(&security));
+
     let is_post = op.method == "POST";
     if !op.parameters.is_empty() {
-        let parameters = op.parameters.iter().map(|parameter| {
-            // Secrets get no example, because the documentation page would put it in the URL.
-            let is_secret = parameter.name == "password";
-            let mut fields = json!({
-                "name": parameter.name, "in": "query", "description": parameter.description,
-                "required": !is_post, "schema": schemas::parameter_schema(parameter),
-            });
-            if !is_secret && !is_post {
-                fields["example"] = parameter.example.into();
-            }
-            to_value(&fields)
-        });
+        let parameters = op.parameters.iter().map(|parameter| query_parameter(parameter, is_post));
         operation.insert("parameters".into(), Value::Sequence(parameters.collect()));
     }
     if is_post && !op.parameters.is_empty() {
         operation.insert("requestBody".into(), request_body(op));
     }
+
     operation.insert("responses".into(), responses(op));
     Value::Mapping(operation)
+}
+
+/// Describes a query parameter. It is optional on a `POST` route, where it can be in the body.
+fn query_parameter(parameter: &Parameter, is_post: bool) -> Value {
+    let mut fields = json!({
+        "name": parameter.name, "in": "query", "description": parameter.description,
+        "required": !is_post, "schema": schemas::parameter_schema(parameter),
+    });
+
+    // Secrets get no example, because the documentation page would put it in the URL.
+    let is_secret = parameter.name == "password";
+    if !is_secret && !is_post {
+        fields["example"] = parameter.example.into();
+    }
+    to_value(&fields)
 }
 
 /// Describes the request body. It is optional because the parameters can also be in the query
@@ -120,27 +129,44 @@ fn request_example(op: &MomOperation) -> serde_json::Map<String, serde_json::Val
 }
 
 fn responses(op: &MomOperation) -> Value {
-    let (success, schema) = op.success;
     let mut responses = Mapping::new();
-    let mut add = |status: u16, description: &str, schema: Schema, example: serde_json::Value| {
-        let schema_ref = format!("#/components/schemas/Mom{schema:?}");
-        let text = example["message"].as_str().unwrap_or_default().to_owned();
-        let mut response = json!({
-            "description": description,
-            "content": {
-                "application/json": { "schema": { "$ref": schema_ref }, "example": example },
-                "text/plain": { "schema": { "type": "string" }, "example": text },
-            },
-        });
-        if matches!(status, 429 | 503) {
-            response["headers"] = json!({ "Retry-After": {
-                "description": "Seconds to wait before retrying.",
-                "schema": { "type": "integer", "format": "int32" },
-            }});
-        }
-        responses.insert(status.to_string().into(), to_value(&response));
-    };
-    add(success, "Success.", schema, example(schema));
+
+    let (status, schema) = op.success;
+    let success = response(status, "Success.", schema, example(schema));
+    responses.insert(status.to_string().into(), success);
+
+    for (status, description) in error_statuses(op) {
+        let body = json!({ "message": "No se pudo: vuelva a intentarlo." });
+        let error = response(status, description, Schema::Response, body);
+        responses.insert(status.to_string().into(), error);
+    }
+
+    Value::Mapping(responses)
+}
+
+/// Describes one response, both as JSON and as plain text.
+fn response(status: u16, description: &str, schema: Schema, example: serde_json::Value) -> Value {
+    let schema_ref = format!("#/components/schemas/Mom{schema:?}");
+    let text = example["message"].as_str().unwrap_or_default().to_owned();
+    let mut response = json!({
+        "description": description,
+        "content": {
+            "application/json": { "schema": { "$ref": schema_ref }, "example": example },
+            "text/plain": { "schema": { "type": "string" }, "example": text },
+        },
+    });
+
+    if matches!(status, 429 | 503) {
+        response["headers"] = json!({ "Retry-After": {
+            "description": "Seconds to wait before retrying.",
+            "schema": { "type": "integer", "format": "int32" },
+        }});
+    }
+    to_value(&response)
+}
+
+/// Returns the error statuses of a route in ascending order, with their descriptions.
+fn error_statuses(op: &MomOperation) -> Vec<(u16, &'static str)> {
     let mut statuses = op.errors.to_vec();
     if op.requires_auth() {
         statuses.push((401, "There is no active session."));
@@ -161,19 +187,18 @@ fn responses(op: &MomOperation) -> Value {
         // `exchange.`.
         statuses.push((409, "The current state of the resource does not allow this operation."));
     }
+
     statuses.push((429, "A rate limit or quota was exceeded."));
     statuses.push((500, "An internal error occurred."));
     statuses.push((
         503,
         "The broker's storage did not respond, or the node is overloaded. Retry the request.",
     ));
+
+    // The sort is stable, so the route's own description of a status is the one that is kept.
     statuses.sort_by_key(|(status, _)| *status);
     statuses.dedup_by_key(|(status, _)| *status);
-    for (status, description) in statuses {
-        let body = json!({ "message": "No se pudo: vuelva a intentarlo." });
-        add(status, description, Schema::Response, body);
-    }
-    Value::Mapping(responses)
+    statuses
 }
 
 fn example(schema: Schema) -> serde_json::Value {

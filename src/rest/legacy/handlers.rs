@@ -43,9 +43,12 @@ pub(super) async fn handle(
             _ => log_out(request, context).await,
         };
     };
+
     // Authenticate the caller before reading any parameters.
-    let caller = session::identify_caller(request, context).await?;
-    let caller = caller.ok_or_else(|| MomError::from(problem::no_credentials()))?;
+    let caller = session::identify_caller(request, context)
+        .await?
+        .ok_or_else(|| MomError::from(problem::no_credentials()))?;
+
     let params = parameters::read(op, request, body, context).await?;
     UserCall { caller: &caller, params, broker: &context.app.broker }.run(route).await
 }
@@ -71,6 +74,7 @@ async fn register(request: &Request, params: &Parameters, context: &RequestConte
         Err(error) if error.status() == 401 && request.header("authorization").is_none() => None,
         other => other?,
     };
+
     let broker = &context.app.broker;
     let name = params.text("username");
     let password = params.text("password");
@@ -83,6 +87,7 @@ async fn register(request: &Request, params: &Parameters, context: &RequestConte
         }
         Err(other) => return Err(other.into()),
     }
+
     Ok(log_in(params, context)
         .await?
         .to_response(request, "Usuario registrado. Bienvenido")
@@ -109,6 +114,7 @@ async fn log_out(request: &Request, context: &RequestContext) -> RouteResult {
         Err(error) if error.status() == 401 => None,
         Err(error) => return Err(error),
     };
+
     let session_caller =
         caller.filter(|caller| matches!(caller.credential, Credential::Session { .. }));
     let response = match session_caller {
@@ -234,21 +240,22 @@ impl UserCall<'_> {
         require_route: bool,
     ) -> Result<RouteResult, BrokerError> {
         let message = OutgoingMessage::from_body(Body::Text(message));
-        let caller = self.caller;
-        let durability = Durability::Quorum;
-        let publish = self.broker.producer.publish(
-            caller,
+        let producer = &self.broker.producer;
+        let mut results = Box::pin(producer.publish(
+            self.caller,
             topic,
             vec![message],
-            durability,
+            Durability::Quorum,
             require_route,
             None,
-        );
-        let mut results = Box::pin(publish).await?;
+        ))
+        .await?;
+
         let Some(published) = results.pop() else {
             return Ok(Err(MomError::new(500, "Algo falló en el servidor.")));
         };
         let delivered_to = published.matched;
+
         Ok(match published.result.status {
             SendStatus::Stored { id, .. } => Ok(MomResponse::new("Mensaje enviado.")
                 .with("id", id)
@@ -264,6 +271,7 @@ impl UserCall<'_> {
         let mut lines = Vec::new();
         let mut queues = Vec::new();
         let mut cursor = None;
+
         loop {
             let caller = self.caller;
             let owner = Some(self.caller.name.as_str());
@@ -272,16 +280,13 @@ impl UserCall<'_> {
                 .objects
                 .list_queues(caller, owner, "", cursor.as_deref(), PAGE_SIZE)
                 .await?;
+
             let all_stats = self.broker.message_stats.queue_stats_batch(&page.items).await;
             for (entry, stats) in page.items.iter().zip(all_stats) {
                 let stats = stats?;
                 let topics = self.broker.subscriptions.links_into(entry.record.generation);
-                let topic = topics.first().map(|(topic, _)| topic.as_str());
-                let (associated, kind) = match topic.map(|topic| (topic, exchange_name(topic))) {
-                    None => ("", ""),
-                    Some((_, Some(exchange))) => (exchange, "direct"),
-                    Some((topic, None)) => (topic, "topic"),
-                };
+                let (associated, kind) =
+                    association(topics.first().map(|(topic, _)| topic.as_str()));
                 lines.push(entry.name.clone());
                 queues.push(json!({
                     "nameQueue": entry.name,
@@ -290,6 +295,7 @@ impl UserCall<'_> {
                     "messages": stats.ready + stats.leased + stats.delayed + stats.retrying,
                 }));
             }
+
             cursor = page.next;
             if cursor.is_none() {
                 return Ok(
@@ -303,6 +309,7 @@ impl UserCall<'_> {
         let mut lines = Vec::new();
         let mut topics = Vec::new();
         let mut cursor = None;
+
         loop {
             let caller = self.caller;
             let owner = Some(self.caller.name.as_str());
@@ -311,11 +318,13 @@ impl UserCall<'_> {
                 .objects
                 .list_topics(caller, owner, "", cursor.as_deref(), PAGE_SIZE)
                 .await?;
+
             for entry in page.items.iter().filter(|entry| exchange_name(&entry.name).is_none()) {
                 let subscribers = self.list_subscribers(&entry.name).await?;
                 lines.push(entry.name.clone());
                 topics.push(json!({ "nameTopic": entry.name, "subscribers": subscribers }));
             }
+
             cursor = page.next;
             if cursor.is_none() {
                 return Ok(
@@ -336,10 +345,11 @@ impl UserCall<'_> {
                 .await;
             let page = match result {
                 Ok(page) => page,
-                // The topic was deleted during the listing.
+                // The topic was deleted during the listing, so return the names found so far.
                 Err(BrokerError::TopicNotFound) => return Ok(names),
                 Err(other) => return Err(other.into()),
             };
+
             names.extend(page.items.into_iter().map(|entry| entry.name));
             cursor = page.next;
             if cursor.is_none() {
@@ -359,12 +369,14 @@ impl UserCall<'_> {
             key: None,
             added_bytes: None,
         };
+
         let source = Source::Queue(self.queue());
         let result = self.broker.receiver.receive(self.caller, source, request, || {}).await;
         let messages = result.map_err(|error| map_access_error("la cola", self.queue(), error))?;
         let Some(message) = messages.into_iter().next() else {
             return Ok(MomResponse::new("No hay mensajes en la cola.").with("empty", true));
         };
+
         let text = match message.content.body {
             Body::Text(text) => text,
             Body::Binary(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
@@ -415,5 +427,14 @@ fn list_response(empty_message: &str, names: &[String]) -> MomResponse {
         MomResponse::new(empty_message)
     } else {
         MomResponse::new(names.join("\n"))
+    }
+}
+
+/// Returns the name and type of what a queue is associated with, given the topic that feeds it.
+fn association(topic: Option<&str>) -> (&str, &'static str) {
+    let Some(topic) = topic else { return ("", "") };
+    match exchange_name(topic) {
+        Some(exchange) => (exchange, "direct"),
+        None => (topic, "topic"),
     }
 }

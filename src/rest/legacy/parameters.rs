@@ -46,10 +46,12 @@ pub(super) async fn read(
     if request.method() == Method::POST {
         pairs.extend(read_body(op, request, body, context).await?);
     }
+
     // The audit record is described from the query, unless the body has parameters too.
     if pairs.len() > context.query.len() {
         tertulia_request::audit::describe_legacy_parameters(&context.audit, Some(op), &pairs);
     }
+
     let mut values: BTreeMap<&'static str, Zeroizing<String>> = BTreeMap::new();
     for (name, value) in pairs {
         let value = Zeroizing::new(value);
@@ -61,6 +63,7 @@ pub(super) async fn read(
         }
         values.insert(parameter.name, value);
     }
+
     for Parameter { name, .. } in op.parameters {
         if values.get(name).is_none_or(|value| value.is_empty()) {
             return Err(MomError::new(400, format!("Falta el parámetro {name}.")));
@@ -78,15 +81,22 @@ async fn read_body(
     let unreadable = || MomError::new(400, "No se puede leer el cuerpo de la petición.");
     let content_type = request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let media_type = content_type.unwrap_or_default().split(';').next().unwrap_or_default().trim();
-    let bytes = body.take().map_err(|_| unreadable())?.into_bytes();
-    let bytes = bytes.await.map_err(|error| MomError::from_poem(&error.into()))?;
+
+    let bytes = body
+        .take()
+        .map_err(|_| unreadable())?
+        .into_bytes()
+        .await
+        .map_err(|error| MomError::from_poem(&error.into()))?;
     if bytes.is_empty() {
         return Ok(Vec::new());
     }
+
     if media_type.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
         let pairs = context.app.parsers.run(bytes.len(), move || read_form(&bytes)).await;
         return pairs.ok_or_else(unreadable);
     }
+
     if !media_type.eq_ignore_ascii_case("application/json") {
         return Err(MomError::new(415, "El cuerpo tiene que ser un formulario o JSON."));
     }

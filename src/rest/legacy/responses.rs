@@ -85,8 +85,7 @@ impl MomError {
 
     /// Builds the HTTP response: only the message text if `is_plain_text`, otherwise JSON.
     pub fn into_http(self, is_plain_text: bool) -> Response {
-        let status = StatusCode::from_u16(self.status);
-        let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response =
             MomResponse { status, ..MomResponse::new(self.message) }.into_http(is_plain_text);
         if let Some(seconds) = self.retry_after {
@@ -118,7 +117,11 @@ impl From<BrokerError> for MomError {
 impl From<Problem> for MomError {
     /// Keeps the problem's status, except that 422 becomes 400.
     fn from(problem: Problem) -> Self {
-        let status = u16::try_from(problem.body.status).unwrap_or(500);
+        let status = match u16::try_from(problem.body.status).unwrap_or(500) {
+            422 => 400,
+            status => status,
+        };
+
         let field = problem.body.errors.as_ref().and_then(|errors| errors.first());
         let message = match (problem.body.code.as_str(), field) {
             _ if problem.is_outcome_unknown() => {
@@ -131,7 +134,7 @@ impl From<Problem> for MomError {
             Some(quota) => format!("Se alcanzó la cuota {quota}: vuelva más tarde."),
             None => message.to_owned(),
         };
-        let status = if status == 422 { 400 } else { status };
+
         Self { status, message, retry_after: problem.body.retry_after_seconds }
     }
 }

@@ -49,18 +49,22 @@ fn response_schemas() -> Vec<(String, Json)> {
         &["message"],
         json!({ "message": message_schema() }),
     );
+
     let token = string_schema("The session token. Send it as a bearer token.");
     let session = json!({ "message": message_schema(), "token": token });
+
     let count = json!({ "type": "integer", "format": "int32",
         "description": "The number of subscriptions or queues that receive the message." });
     let sent = json!({ "message": message_schema(), "id": string_schema("The message id."),
         "delivered_to": count });
+
     let consumed = json!({
         "message": string_schema("The message body, or a notice if the queue is empty."),
         "id": string_schema("The message id."),
         "sender": string_schema("The user who sent the message."),
         "empty": { "type": "boolean", "description": "True if no message was available." },
     });
+
     vec![
         named("MomResponse", response),
         named("MomSession", object_schema("A session.", &["message", "token"], session)),
@@ -81,6 +85,7 @@ fn response_schemas() -> Vec<(String, Json)> {
 
 fn list_schemas() -> Vec<(String, Json)> {
     let list = |item_schema: &str| json!({ "type": "array", "items": { "$ref": format!("#/components/schemas/{item_schema}") } });
+
     let queue = json!({
         "nameQueue": string_schema("The queue name."),
         "associated": string_schema("The associated exchange or topic, or an empty string."),
@@ -88,11 +93,13 @@ fn list_schemas() -> Vec<(String, Json)> {
         "messages": { "type": "integer", "format": "int64",
             "description": "The number of ready, delayed, retrying and leased messages." },
     });
+
     let topic = json!({
         "nameTopic": string_schema("The topic name."),
         "subscribers": { "type": "array", "items": { "type": "string" },
             "description": "Subscription names. On these routes, a subscription is named after its queue." },
     });
+
     let queues = json!({ "message": message_schema(), "queues": list("MomQueue") });
     let topics = json!({ "message": message_schema(), "topics": list("MomTopic") });
     let fields = ["nameQueue", "associated", "type", "messages"];
@@ -108,19 +115,19 @@ fn list_schemas() -> Vec<(String, Json)> {
 /// string instead.
 fn request_schemas() -> Vec<(String, Json)> {
     let ops = MOM_OPERATIONS.iter().filter(|op| op.method == "POST" && !op.parameters.is_empty());
-    let request = |op: &tertulia_request::legacy::MomOperation| {
-        let property = |parameter: &Parameter| {
-            let mut property = parameter_schema(parameter);
-            property["description"] = parameter.description.into();
-            (parameter.name.to_owned(), property)
-        };
-        let properties: serde_json::Map<_, _> = op.parameters.iter().map(property).collect();
-        let description = format!("The parameters of `{}`.", op.name);
-        let schema =
-            json!({ "type": "object", "description": description, "properties": properties });
-        (request_name(op), schema)
-    };
-    ops.map(request).collect()
+    ops.map(|op| (request_name(op), request_schema(op))).collect()
+}
+
+fn request_schema(op: &MomOperation) -> Json {
+    let mut properties = serde_json::Map::new();
+    for parameter in op.parameters {
+        let mut property = parameter_schema(parameter);
+        property["description"] = parameter.description.into();
+        properties.insert(parameter.name.to_owned(), property);
+    }
+
+    let description = format!("The parameters of `{}`.", op.name);
+    json!({ "type": "object", "description": description, "properties": properties })
 }
 
 /// Returns the name of the schema of an operation's request body.

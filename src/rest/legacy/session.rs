@@ -21,9 +21,10 @@ const PLAIN_COOKIE_NAME: &str = "tertulia_session";
 /// Returns the name of the cookie for a request's client, and the attribute that goes with it.
 fn cookie_form(request: &Request) -> (&'static str, &'static str) {
     let context = RequestContext::from_extensions(request);
-    match site::uses_https(request, &context.app.trusted_proxies) {
-        true => (COOKIE_NAME, " Secure;"),
-        false => (PLAIN_COOKIE_NAME, ""),
+    if site::uses_https(request, &context.app.trusted_proxies) {
+        (COOKIE_NAME, " Secure;")
+    } else {
+        (PLAIN_COOKIE_NAME, "")
     }
 }
 

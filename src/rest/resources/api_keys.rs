@@ -21,10 +21,10 @@ impl ApiKeyRoutes {
     async fn create(
         &self,
         auth: Auth,
-        body: JsonBody<ApiKeyRequest>,
+        JsonBody(body): JsonBody<ApiKeyRequest>,
     ) -> Result<JsonResponse<ApiKeyCreated>, Problem> {
-        let names = name_limits(&body.0);
-        let ApiKeyRequest { name, expires_at, scopes, owner, .. } = body.0;
+        let names = name_limits(&body);
+        let ApiKeyRequest { name, expires_at, scopes, owner, .. } = body;
         let owner = owner.as_deref();
         let expires_at_ms = expires_at.map(|time| time.0);
         let scopes = scopes.map(|scopes| scopes.into_iter().map(IntoBroker::into_broker).collect());
@@ -65,7 +65,7 @@ impl ApiKeyRoutes {
         /// The API key id, as returned by `list_api_keys`.
         api_key_id: Path<ApiKeySegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.credentials.delete_api_key(&auth.caller, "me", &api_key_id.0.0).await?;
+        auth.app.broker.credentials.delete_api_key(&auth.caller, "me", &api_key_id).await?;
         Ok(EmptyResponse::no_content())
     }
 }

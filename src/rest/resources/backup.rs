@@ -21,13 +21,14 @@ impl BackupRoutes {
     async fn export_definitions(
         &self,
         auth: Auth,
-        body: JsonBody<DefinitionsExportRequest>,
+        JsonBody(body): JsonBody<DefinitionsExportRequest>,
     ) -> Result<JsonResponse<DefinitionsExport>, Problem> {
         let backups = &auth.app.broker.backups;
-        let cursor = body.0.cursor.as_deref();
-        let with_credentials = body.0.include_credentials == Some(true);
-        let future = backups.export_definitions(&auth.caller, with_credentials, cursor);
-        let (definitions, next_cursor) = future.await?;
+        let cursor = body.cursor.as_deref();
+        let with_credentials = body.include_credentials == Some(true);
+        let (definitions, next_cursor) =
+            backups.export_definitions(&auth.caller, with_credentials, cursor).await?;
+
         let definitions = ExportedDefinitions(definitions);
         let time_ms = backups.now_ms().cast_signed();
         Ok(JsonResponse::ok(DefinitionsExport { definitions, time_ms, next_cursor }))
@@ -38,14 +39,14 @@ impl BackupRoutes {
     async fn import_definitions(
         &self,
         auth: Auth,
-        body: JsonBody<DefinitionsImportRequest>,
+        JsonBody(body): JsonBody<DefinitionsImportRequest>,
     ) -> Result<EmptyResponse, Problem> {
         let backups = &auth.app.broker.backups;
         let options = ImportOptions {
-            is_dry_run: body.0.dry_run == Some(true),
-            is_restore: body.0.restore == Some(true),
+            is_dry_run: body.dry_run == Some(true),
+            is_restore: body.restore == Some(true),
         };
-        backups.import_definitions(&auth.caller, &body.0.definitions.0, options).await?;
+        backups.import_definitions(&auth.caller, &body.definitions.0, options).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -54,14 +55,16 @@ impl BackupRoutes {
     async fn export_messages(
         &self,
         auth: Auth,
-        body: JsonBody<MessagesExportRequest>,
+        JsonBody(body): JsonBody<MessagesExportRequest>,
     ) -> Result<JsonResponse<MessagesExport>, Problem> {
-        let MessagesExportRequest { kind, name, moved_since_ms, cursor } = &body.0;
+        let MessagesExportRequest { kind, name, moved_since_ms, cursor } = &body;
         let name = stream_name(*kind, name);
         let since_ms = moved_since_ms.map(i64::unsigned_abs);
         let backups = &auth.app.broker.backups;
-        let future = backups.export_messages(&auth.caller, name, since_ms, cursor.as_deref());
-        let page = Box::pin(future).await?;
+        let page =
+            Box::pin(backups.export_messages(&auth.caller, name, since_ms, cursor.as_deref()))
+                .await?;
+
         let messages = page.messages.into_iter().map(ExportedMessage).collect();
         let export = MessagesExport { messages, owner: page.owner, next_cursor: page.next };
         Ok(JsonResponse::with_messages(export, page.bytes, Some(page.memory)))
@@ -72,9 +75,9 @@ impl BackupRoutes {
     async fn import_messages(
         &self,
         auth: Auth,
-        body: JsonBody<MessagesImportRequest>,
+        JsonBody(body): JsonBody<MessagesImportRequest>,
     ) -> Result<EmptyResponse, Problem> {
-        let MessagesImportRequest { kind, name, restore_id, first_index, messages } = body.0;
+        let MessagesImportRequest { kind, name, restore_id, first_index, messages } = body;
         let name = stream_name(kind, &name);
         let first_index = first_index.unsigned_abs();
         let messages = messages.into_iter().map(|it| it.0).collect();

@@ -30,9 +30,8 @@ impl GrantRoutes {
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<GrantPage>, Problem> {
         let broker = &auth.app.broker;
-        let name = &queue.0.0;
         let page =
-            broker.grants.list_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
+            broker.grants.list_grants(&auth.caller, &queue, cursor.text(), limit.get()).await?;
         Ok(JsonResponse::ok(to_page(page, GrantView::from_broker)))
     }
 
@@ -49,15 +48,13 @@ impl GrantRoutes {
         queue: Path<QueueSegment>,
         /// The username, or `*` for all users.
         username: Path<GranteeSegment>,
-        body: JsonBody<GrantRequest>,
+        JsonBody(body): JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
-        let permissions = body.0.permissions.into_iter().map(IntoBroker::into_broker);
+        let permissions = body.permissions.into_iter().map(IntoBroker::into_broker);
         let broker = &auth.app.broker;
         let caller = &auth.caller;
-        let grant = broker
-            .grants
-            .put_grant(caller, &queue.0.0, &username.0.0, permissions.collect())
-            .await?;
+        let grant =
+            broker.grants.put_grant(caller, &queue, &username, permissions.collect()).await?;
         Ok(JsonResponse::ok(GrantView::from_broker(grant)))
     }
 
@@ -75,7 +72,7 @@ impl GrantRoutes {
         /// The username, or `*` for all users.
         username: Path<GranteeSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.grants.delete_grant(&auth.caller, &queue.0.0, &username.0.0).await?;
+        auth.app.broker.grants.delete_grant(&auth.caller, &queue, &username).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -92,9 +89,9 @@ impl GrantRoutes {
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<GrantPage>, Problem> {
         let grants = &auth.app.broker.grants;
-        let owner = &username.0.0;
-        let page = grants.list_pattern_grants(&auth.caller, owner, cursor.text(), limit.get());
-        Ok(JsonResponse::ok(to_page(page.await?, GrantView::from_broker)))
+        let page =
+            grants.list_pattern_grants(&auth.caller, &username, cursor.text(), limit.get()).await?;
+        Ok(JsonResponse::ok(to_page(page, GrantView::from_broker)))
     }
 
     /// Grant permissions by pattern
@@ -115,22 +112,15 @@ impl GrantRoutes {
         /// Keeps the existing permissions that apply only to the other kind. `manage` applies to
         /// both, and is kept only if the grant has permissions for the other kind and none for this
         /// one. Default: the whole grant is replaced.
-        kind: Query<GrantKind>,
-        body: JsonBody<GrantRequest>,
+        Query(kind): Query<GrantKind>,
+        JsonBody(body): JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
-        let permissions = body.0.permissions.into_iter().map(IntoBroker::into_broker);
+        let permissions = body.permissions.into_iter().map(IntoBroker::into_broker).collect();
+        let kind = kind.map(IntoBroker::into_broker);
+
         let grants = &auth.app.broker.grants;
-        let owner = &username.0.0;
-        let kind = kind.0.map(IntoBroker::into_broker);
         let grant = grants
-            .put_pattern_grant(
-                &auth.caller,
-                owner,
-                &pattern.0.0,
-                &grantee.0.0,
-                kind,
-                permissions.collect(),
-            )
+            .put_pattern_grant(&auth.caller, &username, &pattern, &grantee, kind, permissions)
             .await?;
         Ok(JsonResponse::ok(GrantView::from_broker(grant)))
     }
@@ -152,12 +142,11 @@ impl GrantRoutes {
         grantee: Path<Grantee>,
         /// Revokes only the permissions that apply to this kind, including `manage`. Default: the
         /// whole grant is deleted.
-        kind: Query<GrantKind>,
+        Query(kind): Query<GrantKind>,
     ) -> Result<EmptyResponse, Problem> {
         let grants = &auth.app.broker.grants;
-        let owner = &username.0.0;
-        let kind = kind.0.map(IntoBroker::into_broker);
-        grants.delete_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, kind).await?;
+        let kind = kind.map(IntoBroker::into_broker);
+        grants.delete_pattern_grant(&auth.caller, &username, &pattern, &grantee, kind).await?;
         Ok(EmptyResponse::no_content())
     }
 }

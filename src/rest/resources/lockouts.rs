@@ -23,7 +23,7 @@ impl LockoutRoutes {
         /// The username.
         username: Path<UserSegment>,
     ) -> Result<JsonResponse<LockoutResult>, Problem> {
-        let lockout = auth.app.broker.lockouts.lock_out(&auth.caller, &username.0.0).await?;
+        let lockout = auth.app.broker.lockouts.lock_out(&auth.caller, &username).await?;
         Ok(JsonResponse::ok(LockoutResult::from_broker(lockout)))
     }
 
@@ -40,8 +40,7 @@ impl LockoutRoutes {
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<WorkPage>, Problem> {
         let lockouts = &auth.app.broker.lockouts;
-        let page =
-            lockouts.list_work(&auth.caller, &username.0.0, cursor.text(), limit.get()).await?;
+        let page = lockouts.list_work(&auth.caller, &username, cursor.text(), limit.get()).await?;
         Ok(JsonResponse::ok(to_page(page, WorkView::from_broker)))
     }
 
@@ -56,9 +55,9 @@ impl LockoutRoutes {
         auth: Auth,
         /// The username.
         username: Path<UserSegment>,
-        body: JsonBody<ResumeRequest>,
+        JsonBody(body): JsonBody<ResumeRequest>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.lockouts.resume_work(&auth.caller, &username.0.0, &body.0.resource).await?;
+        auth.app.broker.lockouts.resume_work(&auth.caller, &username, &body.resource).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -79,9 +78,9 @@ impl LockoutRoutes {
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<RelatedGrantPage>, Problem> {
         let lockouts = &auth.app.broker.lockouts;
-        let name = &username.0.0;
-        let page =
-            lockouts.list_related_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
+        let page = lockouts
+            .list_related_grants(&auth.caller, &username, cursor.text(), limit.get())
+            .await?;
         Ok(JsonResponse::ok(to_page(page, RelatedGrantView::from_broker)))
     }
 }

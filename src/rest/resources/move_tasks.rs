@@ -21,14 +21,16 @@ impl MoveTaskRoutes {
         auth: Auth,
         /// The name of the source queue.
         queue: Path<QueueSegment>,
-        body: JsonBody<MoveTaskRequest>,
+        JsonBody(body): JsonBody<MoveTaskRequest>,
     ) -> Result<JsonResponse<MoveTaskView>, Problem> {
-        let to = body.0.to.as_deref();
-        let rate = body.0.max_messages_per_second;
+        let to = body.to.as_deref();
+        let rate = body.max_messages_per_second.map(i32::unsigned_abs);
+
         let move_tasks = &auth.app.broker.move_tasks;
-        let rate = rate.map(i32::unsigned_abs);
-        let future = move_tasks.start_move_task(&auth.caller, &queue.0.0, to, rate);
-        let task = future.await.map_err(|error| move_problem(error, to))?;
+        let task = move_tasks
+            .start_move_task(&auth.caller, &queue, to, rate)
+            .await
+            .map_err(|error| move_problem(error, to))?;
         Ok(JsonResponse::created(MoveTaskView::from_broker(task)))
     }
 
@@ -40,8 +42,8 @@ impl MoveTaskRoutes {
         /// The name of the source queue.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<MoveTaskList>, Problem> {
-        let future = auth.app.broker.move_tasks.list_move_tasks(&auth.caller, &queue.0.0);
-        let items = future.await?.into_iter().map(MoveTaskView::from_broker).collect();
+        let tasks = auth.app.broker.move_tasks.list_move_tasks(&auth.caller, &queue).await?;
+        let items = tasks.into_iter().map(MoveTaskView::from_broker).collect();
         Ok(JsonResponse::ok(MoveTaskList { items }))
     }
 
@@ -60,7 +62,7 @@ impl MoveTaskRoutes {
         task_id: Path<TaskSegment>,
     ) -> Result<JsonResponse<MoveTaskView>, Problem> {
         let move_tasks = &auth.app.broker.move_tasks;
-        let future = move_tasks.cancel_move_task(&auth.caller, &queue.0.0, &task_id.0.0);
-        Ok(JsonResponse::ok(MoveTaskView::from_broker(future.await?)))
+        let task = move_tasks.cancel_move_task(&auth.caller, &queue, &task_id).await?;
+        Ok(JsonResponse::ok(MoveTaskView::from_broker(task)))
     }
 }

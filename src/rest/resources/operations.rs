@@ -37,9 +37,9 @@ impl OperatorRoutes {
     async fn change_layout(
         &self,
         auth: Auth,
-        body: JsonBody<LayoutChangeRequest>,
+        JsonBody(body): JsonBody<LayoutChangeRequest>,
     ) -> Result<JsonResponse<LayoutChange>, Problem> {
-        let request = body.0.into_broker();
+        let request = body.into_broker();
         let change = auth.app.broker.cluster.change_layout(&auth.caller, request).await?;
         let change = LayoutChange::from_broker(change);
         Ok(if request.is_dry_run {

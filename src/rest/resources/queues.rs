@@ -28,16 +28,17 @@ impl QueueRoutes {
         /// The user who must own the queue: a username, or `me`. If that is another user, the queue must
         /// already exist.
         owner: Query<Owner>,
-        body: JsonBody<QueueConfig>,
+        JsonBody(body): JsonBody<QueueConfig>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
         let declaration = QueueDeclaration {
-            change: body.0.into_broker(),
+            change: body.into_broker(),
             owner: owner.text().map(str::to_owned),
             ..QueueDeclaration::default()
         };
+
         let (created, entry) =
-            broker.objects.declare_queue(&auth.caller, &queue.0.0, declaration).await?;
+            broker.objects.declare_queue(&auth.caller, &queue, declaration).await?;
         let view = queue_view(broker, &auth.caller, entry);
         Ok(JsonResponse::put(created, view).etag(|view| &view.etag))
     }
@@ -52,7 +53,7 @@ impl QueueRoutes {
         /// Return only names that start with this prefix.
         prefix: Query<Prefix>,
         /// Additional data to include: `stats`.
-        include: Query<QueueInclude>,
+        Query(include): Query<QueueInclude>,
         /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
         /// The `next_cursor` of the previous page.
@@ -67,18 +68,14 @@ impl QueueRoutes {
         let prefix = prefix.text().unwrap_or_default();
         let page =
             broker.objects.list_queues(caller, owner, prefix, cursor.text(), limit.get()).await?;
+
         let mut stats = Vec::new();
-        if include.0 == Some(QueueInclude::Stats) {
+        if include == Some(QueueInclude::Stats) {
             // An item whose stats are unavailable is listed without them.
-            stats.extend(
-                broker
-                    .message_stats
-                    .queue_stats_batch(&page.items)
-                    .await
-                    .into_iter()
-                    .map(Result::ok),
-            );
+            let results = broker.message_stats.queue_stats_batch(&page.items).await;
+            stats.extend(results.into_iter().map(Result::ok));
         }
+
         let mut stats = stats.into_iter();
         let item = |entry| QueueView {
             stats: stats.next().flatten().map(QueueStats::from_broker),
@@ -96,11 +93,13 @@ impl QueueRoutes {
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
-        let entry = broker.objects.get_queue(&auth.caller, &queue.0.0).await?;
+        let entry = broker.objects.get_queue(&auth.caller, &queue).await?;
+
         let stats = Some(QueueStats::from_broker(broker.message_stats.queue_stats(&entry).await?));
         let blocked = broker.links.blocked_links(entry.record.generation).await.pop();
         let problem = blocked.as_ref().map(|it| it.reason.as_str());
         let status_detail = status_detail(problem, &entry.record);
+
         let view = QueueView { stats, status_detail, ..queue_view(broker, &auth.caller, entry) };
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
@@ -115,13 +114,12 @@ impl QueueRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: JsonBody<QueueConfig>,
+        JsonBody(body): JsonBody<QueueConfig>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
-        let name = &queue.0.0;
-        let change = body.0.into_broker();
+        let change = body.into_broker();
         let entry =
-            broker.objects.update_queue(&auth.caller, name, change, if_match.etag()).await?;
+            broker.objects.update_queue(&auth.caller, &queue, change, if_match.etag()).await?;
         let view = queue_view(broker, &auth.caller, entry);
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
@@ -136,13 +134,12 @@ impl QueueRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: JsonBody<TagChange>,
+        JsonBody(body): JsonBody<TagChange>,
     ) -> Result<JsonResponse<QueueView>, Problem> {
         let broker = &auth.app.broker;
-        let name = &queue.0.0;
-        let change = body.0.into_broker();
+        let change = body.into_broker();
         let entry =
-            broker.objects.update_queue_tags(&auth.caller, name, change, if_match.etag()).await?;
+            broker.objects.update_queue_tags(&auth.caller, &queue, change, if_match.etag()).await?;
         let view = queue_view(broker, &auth.caller, entry);
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
@@ -155,15 +152,14 @@ impl QueueRoutes {
         /// The queue name.
         queue: Path<QueueSegment>,
         /// What to do with the queue's remaining messages. Default: `discard`.
-        messages: Query<DeletionMode>,
+        Query(messages): Query<DeletionMode>,
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<EmptyResponse, Problem> {
-        let policy = messages.0.unwrap_or(DeletionMode::Discard).into_broker();
+        let policy = messages.unwrap_or(DeletionMode::Discard).into_broker();
         let broker = &auth.app.broker;
-        let name = &queue.0.0;
-        match broker.deletions.delete_queue(&auth.caller, name, policy, if_match.etag()).await? {
+        match broker.deletions.delete_queue(&auth.caller, &queue, policy, if_match.etag()).await? {
             DeletionOutcome::Deleted => Ok(EmptyResponse::no_content()),
             DeletionOutcome::Draining => Ok(EmptyResponse::accepted()),
         }

@@ -37,10 +37,10 @@ impl ReservationRoutes {
         auth: Auth,
         /// A prefix followed by `*`.
         pattern: Path<Pattern>,
-        body: JsonBody<ReservationRequest>,
+        JsonBody(body): JsonBody<ReservationRequest>,
     ) -> Result<JsonResponse<ReservationView>, Problem> {
-        let owner = &body.0.owner;
-        let result = auth.app.broker.reservations.put(&auth.caller, &pattern.0.0, owner).await;
+        let owner = &body.owner;
+        let result = auth.app.broker.reservations.put(&auth.caller, &pattern, owner).await;
         let reservation = result.map_err(|error| name_missing_owner(error, owner))?;
         Ok(JsonResponse::ok(ReservationView::from_broker(reservation)))
     }
@@ -53,7 +53,7 @@ impl ReservationRoutes {
         /// A prefix followed by `*`.
         pattern: Path<Pattern>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.reservations.delete(&auth.caller, &pattern.0.0).await?;
+        auth.app.broker.reservations.delete(&auth.caller, &pattern).await?;
         Ok(EmptyResponse::no_content())
     }
 }

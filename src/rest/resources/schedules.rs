@@ -33,9 +33,9 @@ impl QueueScheduleRoutes {
         queue: Path<QueueSegment>,
         /// The schedule name.
         schedule: Path<ScheduleSegment>,
-        body: JsonBody<ScheduleConfig>,
+        JsonBody(body): JsonBody<ScheduleConfig>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        put(&auth, ParentName::Queue(&queue.0.0), &schedule.0.0, body.0).await
+        put(&auth, ParentName::Queue(&queue), &schedule, body).await
     }
 
     /// List a queue's schedules
@@ -46,7 +46,7 @@ impl QueueScheduleRoutes {
         /// The queue name.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<ScheduleList>, Problem> {
-        list(&auth, ParentName::Queue(&queue.0.0)).await
+        list(&auth, ParentName::Queue(&queue)).await
     }
 
     /// Get a queue schedule
@@ -63,7 +63,7 @@ impl QueueScheduleRoutes {
         /// The schedule name.
         schedule: Path<ScheduleSegment>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        get(&auth, ParentName::Queue(&queue.0.0), &schedule.0.0).await
+        get(&auth, ParentName::Queue(&queue), &schedule).await
     }
 
     /// Update a queue schedule
@@ -82,9 +82,9 @@ impl QueueScheduleRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: JsonBody<ScheduleConfig>,
+        JsonBody(body): JsonBody<ScheduleConfig>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        update(&auth, ParentName::Queue(&queue.0.0), &schedule.0.0, if_match.etag(), body.0).await
+        update(&auth, ParentName::Queue(&queue), &schedule, if_match.etag(), body).await
     }
 
     /// Send a queue schedule's message now
@@ -104,9 +104,9 @@ impl QueueScheduleRoutes {
         /// `dedup_window_seconds`, the message is stored only once. The key must have 1 to 128
         /// visible ASCII characters.
         #[oai(name = "Idempotency-Key")]
-        key: IdempotencyKey,
+        IdempotencyKey(key): IdempotencyKey,
     ) -> Result<JsonResponse<SendResult>, Problem> {
-        run(&auth, ParentName::Queue(&queue.0.0), &schedule.0.0, key.0.as_deref()).await
+        run(&auth, ParentName::Queue(&queue), &schedule, key.as_deref()).await
     }
 
     /// Delete a queue schedule
@@ -126,7 +126,7 @@ impl QueueScheduleRoutes {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<EmptyResponse, Problem> {
-        delete(&auth, ParentName::Queue(&queue.0.0), &schedule.0.0, if_match.etag()).await
+        delete(&auth, ParentName::Queue(&queue), &schedule, if_match.etag()).await
     }
 }
 
@@ -148,9 +148,9 @@ impl TopicScheduleRoutes {
         topic: Path<TopicSegment>,
         /// The schedule name.
         schedule: Path<ScheduleSegment>,
-        body: JsonBody<ScheduleConfig>,
+        JsonBody(body): JsonBody<ScheduleConfig>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        put(&auth, ParentName::Topic(&topic.0.0), &schedule.0.0, body.0).await
+        put(&auth, ParentName::Topic(&topic), &schedule, body).await
     }
 
     /// List a topic's schedules
@@ -161,7 +161,7 @@ impl TopicScheduleRoutes {
         /// The topic name.
         topic: Path<TopicSegment>,
     ) -> Result<JsonResponse<ScheduleList>, Problem> {
-        list(&auth, ParentName::Topic(&topic.0.0)).await
+        list(&auth, ParentName::Topic(&topic)).await
     }
 
     /// Get a topic schedule
@@ -178,7 +178,7 @@ impl TopicScheduleRoutes {
         /// The schedule name.
         schedule: Path<ScheduleSegment>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        get(&auth, ParentName::Topic(&topic.0.0), &schedule.0.0).await
+        get(&auth, ParentName::Topic(&topic), &schedule).await
     }
 
     /// Update a topic schedule
@@ -197,9 +197,9 @@ impl TopicScheduleRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: JsonBody<ScheduleConfig>,
+        JsonBody(body): JsonBody<ScheduleConfig>,
     ) -> Result<JsonResponse<ScheduleView>, Problem> {
-        update(&auth, ParentName::Topic(&topic.0.0), &schedule.0.0, if_match.etag(), body.0).await
+        update(&auth, ParentName::Topic(&topic), &schedule, if_match.etag(), body).await
     }
 
     /// Send a topic schedule's message now
@@ -219,9 +219,9 @@ impl TopicScheduleRoutes {
         /// `dedup_window_seconds`, the message is stored only once. The key must have 1 to 128
         /// visible ASCII characters.
         #[oai(name = "Idempotency-Key")]
-        key: IdempotencyKey,
+        IdempotencyKey(key): IdempotencyKey,
     ) -> Result<JsonResponse<SendResult>, Problem> {
-        run(&auth, ParentName::Topic(&topic.0.0), &schedule.0.0, key.0.as_deref()).await
+        run(&auth, ParentName::Topic(&topic), &schedule, key.as_deref()).await
     }
 
     /// Delete a topic schedule
@@ -241,7 +241,7 @@ impl TopicScheduleRoutes {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<EmptyResponse, Problem> {
-        delete(&auth, ParentName::Topic(&topic.0.0), &schedule.0.0, if_match.etag()).await
+        delete(&auth, ParentName::Topic(&topic), &schedule, if_match.etag()).await
     }
 }
 

@@ -21,9 +21,8 @@ impl SessionRoutes {
     async fn create(
         &self,
         ctx: RequestContext,
-        body: JsonBody<SessionRequest>,
+        JsonBody(request): JsonBody<SessionRequest>,
     ) -> Result<JsonResponse<SessionCreated>, Problem> {
-        let request = body.0;
         let broker = &ctx.app.broker;
         let options = session_options(&request);
         let name = &request.username;
@@ -61,7 +60,7 @@ impl SessionRoutes {
         /// The session id, as returned by `list_sessions`.
         session_id: Path<SessionSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.credentials.delete_session(&auth.caller, "me", &session_id.0.0).await?;
+        auth.app.broker.credentials.delete_session(&auth.caller, "me", &session_id).await?;
         Ok(EmptyResponse::no_content())
     }
 }

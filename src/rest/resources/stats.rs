@@ -24,20 +24,20 @@ impl StatsRoutes {
         &self,
         auth: Auth,
         /// Return only resources of this kind. Default: queues and subscriptions.
-        kind: Query<ResourceKind>,
+        Query(kind): Query<ResourceKind>,
         /// Return only names that contain this string (case-insensitive).
         search: Query<Search>,
         /// The sort order. Default: `name`.
-        sort: Query<StatsSort>,
+        Query(sort): Query<StatsSort>,
         /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<StatsPage>, Problem> {
         let query = StatsQuery {
-            kind: kind.0.map(IntoBroker::into_broker),
+            kind: kind.map(IntoBroker::into_broker),
             search: search.text().unwrap_or_default().to_owned(),
-            sort: sort.0.map(IntoBroker::into_broker).unwrap_or_default(),
+            sort: sort.map(IntoBroker::into_broker).unwrap_or_default(),
             cursor: cursor.text().map(str::to_owned),
             limit: limit.get(),
         };
@@ -64,7 +64,7 @@ impl StatsRoutes {
         /// The queue name.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<StatsHistory>, Problem> {
-        history(&auth, StatsScope::Single(Source::Queue(&queue.0.0))).await
+        history(&auth, StatsScope::Single(Source::Queue(&queue))).await
     }
 
     /// Get a topic's statistics for the last hour
@@ -79,7 +79,7 @@ impl StatsRoutes {
         /// The topic name.
         topic: Path<TopicSegment>,
     ) -> Result<JsonResponse<StatsHistory>, Problem> {
-        history(&auth, StatsScope::Topic(&topic.0.0)).await
+        history(&auth, StatsScope::Topic(&topic)).await
     }
 
     /// Get a subscription's statistics for the last hour
@@ -96,7 +96,7 @@ impl StatsRoutes {
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<JsonResponse<StatsHistory>, Problem> {
-        let source = Source::Subscription { topic: &topic.0.0, name: &subscription.0.0 };
+        let source = Source::Subscription { topic: &topic, name: &subscription };
         history(&auth, StatsScope::Single(source)).await
     }
 }

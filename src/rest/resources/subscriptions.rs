@@ -29,11 +29,11 @@ impl SubscriptionRoutes {
         auth: Auth,
         /// The topic name.
         topic: Path<TopicSegment>,
-        body: JsonBody<FilterTestRequest>,
+        JsonBody(body): JsonBody<FilterTestRequest>,
     ) -> Result<JsonResponse<FilterTestResult>, Problem> {
-        let test = body.0.into_broker();
+        let test = body.into_broker();
         let (subscriptions, filter_matches) =
-            auth.app.broker.subscriptions.test_filters(&auth.caller, &topic.0.0, &test).await?;
+            auth.app.broker.subscriptions.test_filters(&auth.caller, &topic, &test).await?;
         Ok(JsonResponse::ok(FilterTestResult { subscriptions, filter_matches }))
     }
 
@@ -50,22 +50,24 @@ impl SubscriptionRoutes {
         topic: Path<TopicSegment>,
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        body: JsonBody<SubscriptionConfig>,
+        JsonBody(body): JsonBody<SubscriptionConfig>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
-        let deliver_to = body.0.deliver_to.clone();
-        let topic = &topic.0.0;
-        let name = &subscription.0.0;
-        let config = body.0.into_broker();
+        let deliver_to = body.deliver_to.clone();
+        let config = body.into_broker();
+
         let broker = &auth.app.broker;
-        let result =
-            broker.subscriptions.put_subscription(&auth.caller, topic, name, &config).await;
+        let result = broker
+            .subscriptions
+            .put_subscription(&auth.caller, &topic, &subscription, &config)
+            .await;
         let (created, entry) = result.map_err(|error| match (&error, deliver_to) {
             (BrokerError::QueueNotFound | BrokerError::Draining, Some(queue)) => {
                 Problem::from(error).with_name("queue", &queue)
             }
             _ => Problem::from(error),
         })?;
-        let view = view_with_status(&auth, topic, entry).await;
+
+        let view = view_with_status(&auth, &topic, entry).await;
         Ok(JsonResponse::put(created, view).etag(|view| &view.etag))
     }
 
@@ -86,17 +88,17 @@ impl SubscriptionRoutes {
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<SubscriptionPage>, Problem> {
         let broker = &auth.app.broker;
-        let topic = &topic.0.0;
         let caller = &auth.caller;
         let page = broker
             .subscriptions
-            .list_subscriptions(caller, topic, cursor.text(), limit.get())
+            .list_subscriptions(caller, &topic, cursor.text(), limit.get())
             .await?;
+
         let blocked = match page.items.first() {
             Some(entry) => broker.links.blocked_links(entry.value.topic).await,
             None => Vec::new(),
         };
-        let item = |entry| subscription_view(broker, caller, topic, entry, &blocked);
+        let item = |entry| subscription_view(broker, caller, &topic, entry, &blocked);
         Ok(JsonResponse::ok(to_page(page, item)))
     }
 
@@ -114,13 +116,12 @@ impl SubscriptionRoutes {
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
-        let topic = &topic.0.0;
-        let name = &subscription.0.0;
         let broker = &auth.app.broker;
-        let entry = broker.subscriptions.get_subscription(&auth.caller, topic, name).await?;
+        let entry =
+            broker.subscriptions.get_subscription(&auth.caller, &topic, &subscription).await?;
         let stats =
             Some(QueueStats::from_broker(broker.message_stats.subscription_stats(&entry).await?));
-        let view = SubscriptionView { stats, ..view_with_status(&auth, topic, entry).await };
+        let view = SubscriptionView { stats, ..view_with_status(&auth, &topic, entry).await };
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
 
@@ -140,18 +141,16 @@ impl SubscriptionRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: JsonBody<SubscriptionConfig>,
+        JsonBody(body): JsonBody<SubscriptionConfig>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
-        let topic = &topic.0.0;
-        let name = &subscription.0.0;
-        let change = body.0.into_broker();
+        let change = body.into_broker();
         let broker = &auth.app.broker;
         let caller = &auth.caller;
         let entry = broker
             .subscriptions
-            .update_subscription(caller, topic, name, &change, if_match.etag())
+            .update_subscription(caller, &topic, &subscription, &change, if_match.etag())
             .await?;
-        let view = view_with_status(&auth, topic, entry).await;
+        let view = view_with_status(&auth, &topic, entry).await;
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
 
@@ -172,12 +171,10 @@ impl SubscriptionRoutes {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<EmptyResponse, Problem> {
-        let topic = &topic.0.0;
-        let name = &subscription.0.0;
         let broker = &auth.app.broker;
         broker
             .subscriptions
-            .delete_subscription(&auth.caller, topic, name, if_match.etag())
+            .delete_subscription(&auth.caller, &topic, &subscription, if_match.etag())
             .await?;
         Ok(EmptyResponse::no_content())
     }

@@ -31,14 +31,14 @@ impl TopicRoutes {
         /// The user who must own the topic: a username, or `me`. If that is another user, the topic must
         /// already exist.
         owner: Query<Owner>,
-        body: JsonBody<TopicConfig>,
+        JsonBody(body): JsonBody<TopicConfig>,
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
-        let change = body.0.into_broker();
+        let change = body.into_broker();
         let owner = owner.text().map(str::to_owned);
         let declaration = TopicDeclaration { change, owner, ..TopicDeclaration::default() };
         let (created, entry) =
-            broker.objects.declare_topic(&auth.caller, &topic.0.0, declaration).await?;
+            broker.objects.declare_topic(&auth.caller, &topic, declaration).await?;
         let view = topic_view(broker, &auth.caller, entry);
         Ok(JsonResponse::put(created, view).etag(|view| &view.etag))
     }
@@ -53,7 +53,7 @@ impl TopicRoutes {
         /// Return only names that start with this prefix.
         prefix: Query<Prefix>,
         /// Additional data to include: `stats`.
-        include: Query<TopicInclude>,
+        Query(include): Query<TopicInclude>,
         /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
         /// The `next_cursor` of the previous page.
@@ -68,13 +68,15 @@ impl TopicRoutes {
         let prefix = prefix.text().unwrap_or_default();
         let page =
             broker.objects.list_topics(caller, owner, prefix, cursor.text(), limit.get()).await?;
+
         let mut stats = Vec::new();
-        if include.0 == Some(TopicInclude::Stats) {
+        if include == Some(TopicInclude::Stats) {
             for entry in &page.items {
                 // An item whose stats are unavailable is listed without them.
                 stats.push(broker.message_stats.topic_stats(entry).await.ok());
             }
         }
+
         let mut stats = stats.into_iter();
         let item = |entry| TopicView {
             stats: stats.next().flatten().map(TopicStats::from_broker),
@@ -92,7 +94,7 @@ impl TopicRoutes {
         topic: Path<TopicSegment>,
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
-        let entry = broker.objects.get_topic(&auth.caller, &topic.0.0).await?;
+        let entry = broker.objects.get_topic(&auth.caller, &topic).await?;
         let stats = Some(TopicStats::from_broker(broker.message_stats.topic_stats(&entry).await?));
         let view = TopicView { stats, ..topic_view(broker, &auth.caller, entry) };
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
@@ -108,13 +110,12 @@ impl TopicRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: JsonBody<TopicConfig>,
+        JsonBody(body): JsonBody<TopicConfig>,
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
-        let name = &topic.0.0;
-        let change = body.0.into_broker();
+        let change = body.into_broker();
         let entry =
-            broker.objects.update_topic(&auth.caller, name, change, if_match.etag()).await?;
+            broker.objects.update_topic(&auth.caller, &topic, change, if_match.etag()).await?;
         let view = topic_view(broker, &auth.caller, entry);
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
@@ -129,13 +130,12 @@ impl TopicRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: JsonBody<TagChange>,
+        JsonBody(body): JsonBody<TagChange>,
     ) -> Result<JsonResponse<TopicView>, Problem> {
         let broker = &auth.app.broker;
-        let name = &topic.0.0;
-        let change = body.0.into_broker();
+        let change = body.into_broker();
         let entry =
-            broker.objects.update_topic_tags(&auth.caller, name, change, if_match.etag()).await?;
+            broker.objects.update_topic_tags(&auth.caller, &topic, change, if_match.etag()).await?;
         let view = topic_view(broker, &auth.caller, entry);
         Ok(JsonResponse::ok(view).etag(|view| &view.etag))
     }
@@ -148,15 +148,14 @@ impl TopicRoutes {
         /// The topic name.
         topic: Path<TopicSegment>,
         /// What to do if the topic still has messages. Default: `discard`.
-        messages: Query<TopicDeletionMode>,
+        Query(messages): Query<TopicDeletionMode>,
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<EmptyResponse, Problem> {
-        let only_empty = messages.0 == Some(TopicDeletionMode::IfEmpty);
+        let only_empty = messages == Some(TopicDeletionMode::IfEmpty);
         let broker = &auth.app.broker;
-        let name = &topic.0.0;
-        broker.deletions.delete_topic(&auth.caller, name, only_empty, if_match.etag()).await?;
+        broker.deletions.delete_topic(&auth.caller, &topic, only_empty, if_match.etag()).await?;
         Ok(EmptyResponse::no_content())
     }
 }
@@ -179,9 +178,10 @@ impl TopicGrantRoutes {
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<GrantPage>, Problem> {
         let broker = &auth.app.broker;
-        let name = &topic.0.0;
-        let page =
-            broker.grants.list_topic_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
+        let page = broker
+            .grants
+            .list_topic_grants(&auth.caller, &topic, cursor.text(), limit.get())
+            .await?;
         Ok(JsonResponse::ok(to_page(page, GrantView::from_broker)))
     }
 
@@ -198,15 +198,13 @@ impl TopicGrantRoutes {
         topic: Path<TopicSegment>,
         /// The username, or `*` for all users.
         username: Path<GranteeSegment>,
-        body: JsonBody<GrantRequest>,
+        JsonBody(body): JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
-        let permissions = body.0.permissions.into_iter().map(IntoBroker::into_broker);
+        let permissions = body.permissions.into_iter().map(IntoBroker::into_broker);
         let broker = &auth.app.broker;
         let caller = &auth.caller;
-        let grant = broker
-            .grants
-            .put_topic_grant(caller, &topic.0.0, &username.0.0, permissions.collect())
-            .await?;
+        let grant =
+            broker.grants.put_topic_grant(caller, &topic, &username, permissions.collect()).await?;
         Ok(JsonResponse::ok(GrantView::from_broker(grant)))
     }
 
@@ -226,7 +224,7 @@ impl TopicGrantRoutes {
     ) -> Result<EmptyResponse, Problem> {
         let broker = &auth.app.broker;
         let caller = &auth.caller;
-        broker.grants.delete_topic_grant(caller, &topic.0.0, &username.0.0).await?;
+        broker.grants.delete_topic_grant(caller, &topic, &username).await?;
         Ok(EmptyResponse::no_content())
     }
 }

@@ -29,7 +29,7 @@ impl UserCredentialRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<SessionPage>, Problem> {
-        super::sessions::list(&auth, &username.0.0, cursor.text(), limit.get()).await
+        super::sessions::list(&auth, &username, cursor.text(), limit.get()).await
     }
 
     /// Revoke all of a user's sessions
@@ -44,7 +44,7 @@ impl UserCredentialRoutes {
         /// The username, or `me`.
         username: Path<UserSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.credentials.delete_all_sessions(&auth.caller, &username.0.0).await?;
+        auth.app.broker.credentials.delete_all_sessions(&auth.caller, &username).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -62,11 +62,7 @@ impl UserCredentialRoutes {
         /// The session id, as returned by `list_user_sessions`.
         session_id: Path<SessionSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app
-            .broker
-            .credentials
-            .delete_session(&auth.caller, &username.0.0, &session_id.0.0)
-            .await?;
+        auth.app.broker.credentials.delete_session(&auth.caller, &username, &session_id).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -83,9 +79,8 @@ impl UserCredentialRoutes {
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<ApiKeyPage>, Problem> {
         let credentials = &auth.app.broker.credentials;
-        let name = &username.0.0;
         let page =
-            credentials.list_api_keys(&auth.caller, name, cursor.text(), limit.get()).await?;
+            credentials.list_api_keys(&auth.caller, &username, cursor.text(), limit.get()).await?;
         Ok(JsonResponse::ok(to_page(page, ApiKeyView::from_broker)))
     }
 
@@ -102,7 +97,7 @@ impl UserCredentialRoutes {
         username: Path<UserSegment>,
     ) -> Result<EmptyResponse, Problem> {
         let credentials = &auth.app.broker.credentials;
-        let is_suspended = credentials.delete_all_api_keys(&auth.caller, &username.0.0).await?;
+        let is_suspended = credentials.delete_all_api_keys(&auth.caller, &username).await?;
 
         let mut response = EmptyResponse::no_content();
         if is_suspended {
@@ -125,11 +120,7 @@ impl UserCredentialRoutes {
         /// The API key id, as returned by `list_user_api_keys`.
         api_key_id: Path<ApiKeySegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app
-            .broker
-            .credentials
-            .delete_api_key(&auth.caller, &username.0.0, &api_key_id.0.0)
-            .await?;
+        auth.app.broker.credentials.delete_api_key(&auth.caller, &username, &api_key_id).await?;
         Ok(EmptyResponse::no_content())
     }
 }

@@ -28,11 +28,11 @@ impl UserRoutes {
     async fn register(
         &self,
         auth: OptionalAuth,
-        body: JsonBody<Registration>,
+        JsonBody(body): JsonBody<Registration>,
     ) -> Result<JsonResponse<UserView>, Problem> {
         let broker = &auth.app.broker;
         let caller = auth.caller.as_ref();
-        let Registration { username, password, setup_token } = body.0;
+        let Registration { username, password, setup_token } = body;
         let token = setup_token.as_ref().map(Secret::as_str);
         let origin = auth.origin();
         let user = broker
@@ -85,7 +85,7 @@ impl UserRoutes {
         /// The username.
         username: Path<UserSegment>,
     ) -> Result<JsonResponse<UserView>, Problem> {
-        let user = auth.app.broker.users.get_user(&auth.caller, &username.0.0).await?;
+        let user = auth.app.broker.users.get_user(&auth.caller, &username).await?;
         Ok(JsonResponse::ok(view_with_usage(&auth, user).await).etag(|view| &view.etag))
     }
 
@@ -99,14 +99,14 @@ impl UserRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-        body: JsonBody<UserPatch>,
+        JsonBody(body): JsonBody<UserPatch>,
     ) -> Result<JsonResponse<UserView>, Problem> {
         let broker = &auth.app.broker;
-        let name = &username.0.0;
-        let patch: broker::UserPatch = body.0.into_broker();
+        let patch: broker::UserPatch = body.into_broker();
         let revokes_api_keys = patch.revokes_api_keys();
         let etag = if_match.etag();
-        let user = broker.users.update_user(&auth.caller, name, patch, etag).await?;
+        let user = broker.users.update_user(&auth.caller, &username, patch, etag).await?;
+
         let is_reset = revokes_api_keys && user.value.id != auth.caller.user;
         let background_work = is_reset.then(|| WORK_SUSPENDED.to_owned());
         let view = UserView { background_work, ..UserView::from_broker(user) };
@@ -121,7 +121,7 @@ impl UserRoutes {
         /// The username.
         username: Path<UserSegment>,
         /// What to do with the user's queues, topics and subscriptions. Default: `fail`.
-        owned: Query<OwnedResources>,
+        Query(owned): Query<OwnedResources>,
         /// The user who receives the resources if `owned` is `transfer`. Only administrators can
         /// transfer ownership.
         new_owner: Query<NewOwner>,
@@ -130,10 +130,9 @@ impl UserRoutes {
         if_match: IfMatch,
     ) -> Result<EmptyResponse, Problem> {
         let owned =
-            parse_ownership_policy(owned.0.unwrap_or(OwnedResources::Fail), new_owner.text())?;
+            parse_ownership_policy(owned.unwrap_or(OwnedResources::Fail), new_owner.text())?;
         let broker = &auth.app.broker;
-        let name = &username.0.0;
-        broker.ownership.delete_user(&auth.caller, name, owned, if_match.etag()).await?;
+        broker.ownership.delete_user(&auth.caller, &username, owned, if_match.etag()).await?;
         Ok(EmptyResponse::no_content())
     }
 }

@@ -23,9 +23,9 @@ impl WebhookRoutes {
         auth: Auth,
         /// The queue name.
         queue: Path<QueueSegment>,
-        body: JsonBody<WebhookConfig>,
+        JsonBody(body): JsonBody<WebhookConfig>,
     ) -> Result<JsonResponse<WebhookView>, Problem> {
-        put(&auth, Source::Queue(&queue.0.0), body.0).await
+        put(&auth, Source::Queue(&queue), body).await
     }
 
     /// Get a queue's webhook
@@ -36,7 +36,7 @@ impl WebhookRoutes {
         /// The queue name.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<WebhookView>, Problem> {
-        get(&auth, Source::Queue(&queue.0.0)).await
+        get(&auth, Source::Queue(&queue)).await
     }
 
     /// Delete a queue's webhook
@@ -47,7 +47,7 @@ impl WebhookRoutes {
         /// The queue name.
         queue: Path<QueueSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        delete(&auth, Source::Queue(&queue.0.0)).await
+        delete(&auth, Source::Queue(&queue)).await
     }
 
     /// Create or replace a subscription's webhook
@@ -63,10 +63,9 @@ impl WebhookRoutes {
         topic: Path<TopicSegment>,
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        body: JsonBody<WebhookConfig>,
+        JsonBody(body): JsonBody<WebhookConfig>,
     ) -> Result<JsonResponse<WebhookView>, Problem> {
-        put(&auth, Source::Subscription { topic: &topic.0.0, name: &subscription.0.0 }, body.0)
-            .await
+        put(&auth, Source::Subscription { topic: &topic, name: &subscription }, body).await
     }
 
     /// Get a subscription's webhook
@@ -83,7 +82,7 @@ impl WebhookRoutes {
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<JsonResponse<WebhookView>, Problem> {
-        get(&auth, Source::Subscription { topic: &topic.0.0, name: &subscription.0.0 }).await
+        get(&auth, Source::Subscription { topic: &topic, name: &subscription }).await
     }
 
     /// Delete a subscription's webhook
@@ -100,7 +99,7 @@ impl WebhookRoutes {
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        delete(&auth, Source::Subscription { topic: &topic.0.0, name: &subscription.0.0 }).await
+        delete(&auth, Source::Subscription { topic: &topic, name: &subscription }).await
     }
 }
 

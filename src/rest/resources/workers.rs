@@ -42,7 +42,7 @@ impl WorkerRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<WorkerPage>, Problem> {
-        list(&auth, Some(Source::Queue(&queue.0.0)), cursor.text(), limit.get()).await
+        list(&auth, Some(Source::Queue(&queue)), cursor.text(), limit.get()).await
     }
 
     /// List a subscription's workers
@@ -63,7 +63,7 @@ impl WorkerRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<WorkerPage>, Problem> {
-        let source = Source::Subscription { topic: &topic.0.0, name: &subscription.0.0 };
+        let source = Source::Subscription { topic: &topic, name: &subscription };
         list(&auth, Some(source), cursor.text(), limit.get()).await
     }
 
@@ -78,9 +78,9 @@ impl WorkerRoutes {
         auth: Auth,
         /// The queue name.
         queue: Path<QueueSegment>,
-        body: JsonBody<HeartbeatRequest>,
+        JsonBody(body): JsonBody<HeartbeatRequest>,
     ) -> Result<JsonResponse<HeartbeatResult>, Problem> {
-        heartbeat(&auth, Source::Queue(&queue.0.0), body.0).await
+        heartbeat(&auth, Source::Queue(&queue), body).await
     }
 
     /// Report that a subscription's worker is alive
@@ -96,10 +96,10 @@ impl WorkerRoutes {
         topic: Path<TopicSegment>,
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        body: JsonBody<HeartbeatRequest>,
+        JsonBody(body): JsonBody<HeartbeatRequest>,
     ) -> Result<JsonResponse<HeartbeatResult>, Problem> {
-        let source = Source::Subscription { topic: &topic.0.0, name: &subscription.0.0 };
-        heartbeat(&auth, source, body.0).await
+        let source = Source::Subscription { topic: &topic, name: &subscription };
+        heartbeat(&auth, source, body).await
     }
 }
 

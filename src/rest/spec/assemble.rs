@@ -117,9 +117,11 @@ fn paths(generated: &mut Value) -> Value {
     let mut paths = Mapping::new();
     for op in OPERATIONS {
         let method = op.method.to_lowercase();
-        let handler = generated.get_mut(op.path).and_then(|path| path.get_mut(&method));
-        let handler =
-            handler.unwrap_or_else(|| panic!("operation `{}` has no handler", op.id)).take();
+        let handler = generated
+            .get_mut(op.path)
+            .and_then(|path| path.get_mut(&method))
+            .unwrap_or_else(|| panic!("operation `{}` has no handler", op.id))
+            .take();
         let path = paths.entry(op.path.into()).or_insert_with(|| Value::Mapping(Mapping::new()));
         path[method.as_str()] = operation(op, handler);
     }
@@ -135,38 +137,38 @@ fn operation(op: &Operation, mut generated: Value) -> Value {
     operation.insert("description".into(), description.trim().into());
     operation.insert("operationId".into(), generated["operationId"].take());
     operation.insert("security".into(), security(op.access));
+
     if let Some(Value::Sequence(parameters)) = generated.get_mut("parameters").map(Take::take) {
-        let parameters = parameters.into_iter().map(|parameter| with_example(op, parameter));
-        let parameters = parameters.map(|parameter| without_harmful_keywords(op, parameter));
+        let parameters = parameters
+            .into_iter()
+            .map(|parameter| without_harmful_keywords(op, with_example(op, parameter)));
         operation.insert("parameters".into(), Value::Sequence(parameters.collect()));
     }
     if let Some(mut body) = generated.get_mut("requestBody").map(Take::take) {
-        let example = examples::request(op.id);
-        let example =
-            example.unwrap_or_else(|| panic!("operation `{}` has no request example", op.id));
-        let media = &mut body["content"]["application/json"];
-        match examples::request_variants(op.id) {
-            [] => media["example"] = parse_json(example),
-            extra => {
-                let plain =
-                    examples::Variant { name: "plain", summary: "Minimal example", json: example };
-                let variants = std::iter::once(&plain).chain(extra);
-                let to_entry = |variant: &examples::Variant| {
-                    (
-                        variant.name.into(),
-                        map([
-                            ("summary", variant.summary.into()),
-                            ("value", parse_json(variant.json)),
-                        ]),
-                    )
-                };
-                media["examples"] = Value::Mapping(variants.map(to_entry).collect());
-            }
-        }
+        add_request_examples(op, &mut body["content"]["application/json"]);
         operation.insert("requestBody".into(), body);
     }
+
     operation.insert("responses".into(), responses(op, &generated["responses"]));
     Value::Mapping(operation)
+}
+
+/// Adds the example of a request body, or named examples if the operation has several.
+fn add_request_examples(op: &Operation, media: &mut Value) {
+    let example = examples::request(op.id)
+        .unwrap_or_else(|| panic!("operation `{}` has no request example", op.id));
+    let variants = examples::request_variants(op.id);
+    if variants.is_empty() {
+        media["example"] = parse_json(example);
+        return;
+    }
+
+    let plain = examples::Variant { name: "plain", summary: "Minimal example", json: example };
+    let entries = std::iter::once(&plain).chain(variants).map(|variant| {
+        let entry = map([("summary", variant.summary.into()), ("value", parse_json(variant.json))]);
+        (variant.name.into(), entry)
+    });
+    media["examples"] = Value::Mapping(entries.collect());
 }
 
 /// Lists only `bearer`. Given `basic` too, the Ruby client overwrites its token with an empty password.
@@ -183,8 +185,8 @@ fn security(access: AccessRule) -> Value {
 fn with_example(op: &Operation, mut parameter: Value) -> Value {
     let name = parameter["name"].as_str().unwrap_or_default().to_owned();
     if parameter["in"] == "path" {
-        let example = examples::path_parameter(op.id, &name);
-        let example = example.unwrap_or_else(|| panic!("path parameter `{name}` has no example"));
+        let example = examples::path_parameter(op.id, &name)
+            .unwrap_or_else(|| panic!("path parameter `{name}` has no example"));
         parameter["example"] = example.into();
     }
     parameter
@@ -209,40 +211,52 @@ fn without_harmful_keywords(op: &Operation, mut parameter: Value) -> Value {
 /// Builds the `responses` object, with every status that the operation can return.
 fn responses(op: &Operation, generated: &Value) -> Value {
     let mut responses = Mapping::new();
+
     let generated = generated.as_mapping().and_then(|statuses| statuses.values().next());
     let content = generated.and_then(|success| success.get("content"));
     for (status, text) in op.success {
-        let mut response = Mapping::new();
-        response.insert("description".into(), (*text).into());
-        let extra_headers: &[&str] = match op.id {
-            "stream_messages" | "stream_subscription_messages" => &["X-Consumer-Id"],
-            "delete_all_user_api_keys" => &["X-Background-Work"],
-            _ if op.has_etag => &["ETag"],
-            _ => &[],
-        };
-        response.insert("headers".into(), headers(extra_headers));
-        if let Some(content) = content {
-            response.insert("content".into(), content_with_example(content.clone()));
-        }
-        if let Some(links) = links::for_operation(op.id) {
-            response.insert("links".into(), links);
-        }
-        responses.insert(status.to_string().into(), Value::Mapping(response));
+        responses.insert(status.to_string().into(), success_response(op, text, content));
     }
+
     let codes = op.codes();
     for group in codes.chunk_by(|a, b| a.status == b.status) {
         let reference = format!("#/components/responses/{}", response_name(group));
         let reference = map([("$ref", reference.into())]);
         responses.insert(group[0].status.to_string().into(), reference);
     }
+
     Value::Mapping(responses)
+}
+
+fn success_response(op: &Operation, description: &str, content: Option<&Value>) -> Value {
+    let extra_headers: &[&str] = match op.id {
+        "stream_messages" | "stream_subscription_messages" => &["X-Consumer-Id"],
+        "delete_all_user_api_keys" => &["X-Background-Work"],
+        _ if op.has_etag => &["ETag"],
+        _ => &[],
+    };
+
+    let mut response = Mapping::new();
+    response.insert("description".into(), description.into());
+    response.insert("headers".into(), headers(extra_headers));
+    if let Some(content) = content {
+        response.insert("content".into(), content_with_example(content.clone()));
+    }
+    if let Some(links) = links::for_operation(op.id) {
+        response.insert("links".into(), links);
+    }
+    Value::Mapping(response)
 }
 
 fn content_with_example(mut content: Value) -> Value {
     for (kind, media) in content.as_mapping_mut().into_iter().flatten() {
         let schema = &media["schema"];
-        let name = schema.get("$ref").and_then(Value::as_str).and_then(|r| r.rsplit('/').next());
-        let name = name.or(kind.as_str()).unwrap_or_default();
+        let name = schema
+            .get("$ref")
+            .and_then(Value::as_str)
+            .and_then(|r| r.rsplit('/').next())
+            .or(kind.as_str())
+            .unwrap_or_default();
         let example = examples::response(name);
         media["example"] =
             parse_json(&example.unwrap_or_else(|| panic!("response `{name}` has no example")));
@@ -274,8 +288,10 @@ fn problem_response(group: &[Code]) -> Value {
         429 | 503 => &["Retry-After"],
         _ => &[],
     };
+
     let line = |code: &Code| format!("`{}`: {}.", code.id, code.title);
     let description = group.iter().map(line).collect::<Vec<_>>().join("\n\n");
+
     let example = |code: &Code| {
         let reference = format!("#/components/examples/{}", code.id);
         (Value::from(code.id), map([("$ref", reference.into())]))
@@ -284,6 +300,7 @@ fn problem_response(group: &[Code]) -> Value {
         ("schema", map([("$ref", "#/components/schemas/Problem".into())])),
         ("examples", Value::Mapping(group.iter().map(example).collect())),
     ]);
+
     map([
         ("description", description.into()),
         ("headers", headers(extra_headers)),
@@ -307,8 +324,32 @@ fn components(mut schemas: Value) -> Value {
     for (name, schema) in registry.schemas {
         schemas[name.as_str()] = to_value(&schema);
     }
+
     add_settings(&mut schemas);
     add_constraints(&mut schemas);
+
+    map([
+        ("schemas", schemas),
+        ("responses", problem_responses()),
+        ("examples", problem_examples()),
+        ("headers", response_headers()),
+        ("securitySchemes", security_schemes()),
+    ])
+}
+
+/// Builds an example for each error code.
+fn problem_examples() -> Value {
+    // Errors for unknown routes and methods belong to no operation, so they get no example.
+    let is_used = |code: &&Code| OPERATIONS.iter().any(|op| op.codes().contains(code));
+    let examples = codes::ALL.iter().filter(is_used).map(|code| {
+        let value = to_value(&examples::problem(*code));
+        (Value::from(code.id), map([("summary", code.title.into()), ("value", value)]))
+    });
+    Value::Mapping(examples.collect())
+}
+
+/// Describes the headers that responses refer to.
+fn response_headers() -> Value {
     let string_header = |description: &str| {
         to_value(&json!({ "description": description, "schema": { "type": "string" } }))
     };
@@ -316,37 +357,20 @@ fn components(mut schemas: Value) -> Value {
         "description": "The number of seconds to wait before retrying.",
         "schema": { "type": "integer", "format": "int32" },
     }));
-    // Errors for unknown routes and methods belong to no operation, so their examples would be
-    // unused.
-    let is_used = |code: &&Code| OPERATIONS.iter().any(|op| op.codes().contains(code));
-    let examples = codes::ALL.iter().filter(is_used).map(|code| {
-        let value = to_value(&examples::problem(*code));
-        (Value::from(code.id), map([("summary", code.title.into()), ("value", value)]))
-    });
+
     map([
-        ("schemas", schemas),
-        ("responses", problem_responses()),
-        ("examples", Value::Mapping(examples.collect())),
+        ("X-Request-Id", string_header("Identifies the request in the node's log.")),
+        ("ETag", string_header("The version of the resource, for use in `If-Match`.")),
         (
-            "headers",
-            map([
-                ("X-Request-Id", string_header("Identifies the request in the node's log.")),
-                ("ETag", string_header("The version of the resource, for use in `If-Match`.")),
-                (
-                    "WWW-Authenticate",
-                    string_header(
-                        "`Bearer`, and also `Basic` unless the request comes from a browser.",
-                    ),
-                ),
-                ("Retry-After", retry_after),
-                (
-                    "X-Background-Work",
-                    string_header("Present if an administrator made the request: `suspended`."),
-                ),
-                ("X-Consumer-Id", string_header("Identifies the stream in `cancel_consumer`.")),
-            ]),
+            "WWW-Authenticate",
+            string_header("`Bearer`, and also `Basic` unless the request comes from a browser."),
         ),
-        ("securitySchemes", security_schemes()),
+        ("Retry-After", retry_after),
+        (
+            "X-Background-Work",
+            string_header("Present if an administrator made the request: `suspended`."),
+        ),
+        ("X-Consumer-Id", string_header("Identifies the stream in `cancel_consumer`.")),
     ])
 }
 
@@ -356,6 +380,7 @@ fn add_settings(schemas: &mut Value) {
         // Sort in the order that responses use.
         let mut settings: Vec<_> = settings.iter().filter(|it| !it.hidden).collect();
         settings.sort_by_key(|setting| setting.tag);
+
         for setting in settings {
             for (keyword, value) in dto::settings::keywords(setting) {
                 schemas[object]["properties"][setting.name][keyword] = to_value(&value);
@@ -403,8 +428,8 @@ fn clean_up(value: &mut Value) {
                 fields.shift_remove("title");
             }
             if let Some(Value::Sequence(parts)) = fields.get_mut("allOf") {
-                // The second part only repeats the description, which is already a sibling of
-                // `allOf`.
+                // Drop the second part. It only repeats the description, which is already a sibling
+                // of `allOf`.
                 parts.truncate(1);
             }
             fields.iter_mut().for_each(|(_, value)| clean_up(value));

@@ -81,11 +81,13 @@ fn collect_query_parameters() -> BTreeMap<&'static str, BTreeSet<String>> {
     let apis = <Resources as OpenApi>::meta();
     let paths = apis.into_iter().flat_map(|api| api.paths);
     let operations = paths.flat_map(|path| path.operations);
+
     operations
         .filter_map(|operation| {
             let parameters = operation.params.into_iter();
             let query = parameters.filter(|parameter| parameter.in_type == MetaParamIn::Query);
             let mut names: BTreeSet<String> = query.map(|parameter| parameter.name).collect();
+
             let id = operation.operation_id?;
             if by_id(id).is_some_and(Operation::takes_raw_message) {
                 names.extend(MESSAGE_PARAMETERS.iter().copied().map(str::to_owned));

@@ -36,8 +36,11 @@ fn parameter(name: &str, fields: &Value) -> Value {
         _ => fields[name].clone(),
     };
     let description = schema.as_mapping_mut().and_then(|it| it.shift_remove("description"));
-    let description = description.as_ref().and_then(Value::as_str);
-    let mut description = description.expect("every field has a description").to_owned();
+    let mut description = description
+        .as_ref()
+        .and_then(Value::as_str)
+        .expect("every field has a description")
+        .to_owned();
 
     // Generated clients do not agree on how to write a time into a query, so they take a string.
     if schema["format"] == "date-time" {

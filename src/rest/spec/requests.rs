@@ -93,8 +93,11 @@ fn declare_as_string(field: &Value) -> Value {
 /// Tells generators what to call the constants of an enum.
 fn name_constants(schema: &mut Value, prefix: &str) {
     let values = schema["enum"].as_sequence().expect("only enums have a prefix for constants");
-    let values = values.iter().filter_map(Value::as_str);
-    let names: Vec<_> = values.map(|value| format!("{prefix}_{}", value.to_uppercase())).collect();
+    let names: Vec<_> = values
+        .iter()
+        .filter_map(Value::as_str)
+        .map(|value| format!("{prefix}_{}", value.to_uppercase()))
+        .collect();
     schema["x-enum-varnames"] = to_value(&names);
 }
 

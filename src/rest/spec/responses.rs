@@ -64,8 +64,8 @@ fn add_view(schemas: &mut Value, name: &str, in_requests: &BTreeSet<String>) {
 /// unchanged.
 fn open_object(schema: &mut Value) {
     let fields = schema.get_mut("properties").and_then(Value::as_mapping_mut);
-    let fields = fields.into_iter().flat_map(Mapping::values_mut);
-    for field in fields.filter_map(Value::as_mapping_mut) {
+    for field in fields.into_iter().flat_map(Mapping::values_mut).filter_map(Value::as_mapping_mut)
+    {
         field.retain(|keyword, _| !CONSTRAINTS.iter().any(|constraint| keyword == constraint));
     }
 
@@ -104,8 +104,12 @@ fn open_enum(schema: &mut Value) {
     let values = schema.as_mapping_mut().and_then(|keywords| keywords.shift_remove("enum"));
     let Some(Value::Sequence(values)) = values else { return };
 
-    let values = values.iter().filter_map(Value::as_str);
-    let values = values.map(|value| format!("`{value}`")).collect::<Vec<_>>().join(", ");
+    let values = values
+        .iter()
+        .filter_map(Value::as_str)
+        .map(|value| format!("`{value}`"))
+        .collect::<Vec<_>>()
+        .join(", ");
     let description = schema["description"].as_str().unwrap_or_default();
     schema["description"] =
         format!("{description} Known values: {values}. Later releases may add more.").into();
