@@ -42,6 +42,7 @@ fn check_content(violations: &mut Violations, field: &str, content: &Content) {
         ..OutgoingMessage::default()
     };
     violations.check_nested(field, Some(&message));
+
     if !content.traceparent.as_deref().is_none_or(is_traceparent) {
         violations.add(&format!("{field}.traceparent"), "is malformed; remove it", "pattern");
     }
@@ -114,6 +115,7 @@ impl Validate for DefinitionsImportRequest {
             let name: String = name.chars().take(KEY_CHARS_MAX).collect();
             format!("definitions.{list}[{name:?}].{field}")
         };
+
         let queues = queues.iter().map(|it| ("queues", &it.name, &it.webhook));
         let subscriptions = subscriptions.iter().map(|it| ("subscriptions", &it.name, &it.webhook));
         for (list, name, webhook) in queues.chain(subscriptions) {
@@ -121,6 +123,7 @@ impl Validate for DefinitionsImportRequest {
                 let message = "must be an https:// URL without credentials or a fragment";
                 violations.add(&path(list, name, "webhook.url"), message, "pattern");
             }
+
             let header = webhook.as_ref().and_then(|it| it.authorization.as_deref()).unwrap_or("");
             let max = tertulia_base::limits::WEBHOOK_AUTHORIZATION_CHARS_MAX;
             if header.len() > max || !header.bytes().all(|it| matches!(it, b' '..=b'~')) {
@@ -128,8 +131,13 @@ impl Validate for DefinitionsImportRequest {
                 violations.add(&path(list, name, "webhook.authorization"), message, "pattern");
             }
         }
-        for it in schedules {
-            check_content(violations, &path("schedules", &it.name, "message"), &it.message);
+
+        for schedule in schedules {
+            check_content(
+                violations,
+                &path("schedules", &schedule.name, "message"),
+                &schedule.message,
+            );
         }
     }
 }

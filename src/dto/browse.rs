@@ -25,6 +25,7 @@ pub fn browsed_message(message: browse::BrowsedMessage, include_body: bool) -> B
     let (body, body_base64) = if include_body { split_body(content.body) } else { (None, None) };
     let reason = message.last_error.as_ref().and_then(|error| error.reason.as_ref());
     let error_group = reason.map(tertulia_broker::Reason::error_group);
+
     BrowsedMessage {
         id: message.id,
         uuid: format_uuid(message.uuid),

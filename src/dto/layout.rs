@@ -26,6 +26,7 @@ impl Validate for LayoutChangeRequest {
         violations.check_text::<Self>("node", Some(&self.node));
         violations.check_text::<Self>("new_node", self.new_node.as_deref());
         violations.check_number::<Self>("weight", self.weight);
+
         match (self.kind == Replace, self.new_node.is_some()) {
             (true, false) => {
                 violations.add("new_node", "required when kind is `replace`", "missing");
@@ -35,6 +36,7 @@ impl Validate for LayoutChangeRequest {
             }
             _ => {}
         }
+
         match (self.kind, self.weight) {
             (SetWeight, None) => {
                 violations.add("weight", "required when kind is `set_weight`", "missing")
@@ -55,6 +57,7 @@ impl IntoBroker<ChangeRequest> for LayoutChangeRequest {
         let node = parse_id(&self.node);
         let new_id = self.new_node.as_deref().map_or(NodeId(0), parse_id);
         let weight = self.weight.and_then(|weight| u8::try_from(weight).ok()).unwrap_or(1);
+
         let command = match self.kind {
             LayoutChangeKind::Replace => {
                 LayoutCommand::Replace { old: node, new: new_id, zone: None }
@@ -65,6 +68,7 @@ impl IntoBroker<ChangeRequest> for LayoutChangeRequest {
             LayoutChangeKind::SetWeight => LayoutCommand::SetWeight { node, weight },
             LayoutChangeKind::Exclude => LayoutCommand::Exclude(node),
         };
+
         ChangeRequest {
             command,
             accept_loss: self.accept_loss.unwrap_or(false),

@@ -19,10 +19,12 @@ pub(super) fn normalize(mut json: &str, nulls: Nulls) -> String {
     let mut out = String::with_capacity(json.len());
     // The offset of the last string in `out`. If a colon follows, that string is a field name.
     let mut string_start = 0;
+
     loop {
         json = json.trim_ascii_start();
         let (token, rest) = json.split_at(token_len(json));
         json = rest;
+
         match token.as_bytes().first() {
             None => return out,
             Some(b'"') => {
@@ -35,7 +37,7 @@ pub(super) fn normalize(mut json: &str, nulls: Nulls) -> String {
                     out.pop();
                 }
             }
-            // All preceding fields were dropped.
+            // All preceding fields were dropped, so drop the comma too.
             Some(b',') if out.ends_with('{') => {}
             _ => out.push_str(as_integer(token).as_deref().unwrap_or(token)),
         }
@@ -56,6 +58,7 @@ fn clamp_numbers(mut json: String) -> String {
         // Skip whitespace and the sign, one byte at a time.
         let len = if json[at..].starts_with('-') { 1 } else { token_len(&json[at..]).max(1) };
         let token = &json[at..at + len];
+
         if token.starts_with(|first: char| first.is_ascii_digit())
             && serde_json::from_str::<f64>(token).is_err()
         {

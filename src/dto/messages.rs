@@ -78,6 +78,7 @@ impl Validate for OutgoingMessage {
                 );
             }
         }
+
         violations.check_text::<Self>("content_type", self.content_type.as_deref());
         violations.check_map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
         check_attribute_types(self.attribute_types.as_ref(), self.attributes.as_ref(), violations);
@@ -87,6 +88,7 @@ impl Validate for OutgoingMessage {
         violations.check_text::<Self>("group_id", self.group_id.as_deref());
         violations.check_number::<Self>("priority", self.priority);
         violations.check_text::<Self>("dedup_id", self.dedup_id.as_deref());
+
         violations.check_number::<Self>("delay_seconds", self.delay_seconds);
         violations.check_number::<Self>("ttl_seconds", self.ttl_seconds);
         if self.delay_seconds.is_some() && self.deliver_at.is_some() {
@@ -110,6 +112,7 @@ impl IntoBroker<broker::OutgoingMessage> for OutgoingMessage {
             (None, Some(seconds)) => Due::After(seconds),
             (None, None) => Due::Default,
         };
+
         let mut attribute_types = self.attribute_types.unwrap_or_default();
         attribute_types.retain(|_, type_name| type_name != DEFAULT_TYPE);
         let defaults = broker::Content::new(body);
@@ -125,6 +128,7 @@ impl IntoBroker<broker::OutgoingMessage> for OutgoingMessage {
             subject: self.subject,
             ..defaults
         };
+
         broker::OutgoingMessage {
             content,
             dedup_id: self.dedup_id,
@@ -158,6 +162,7 @@ pub fn send_result(index: usize, status: SendStatus) -> (SendResult, Option<Prob
             ("unknown", Problem::new(codes::NOT_ENOUGH_REPLICAS, detail).with_outcome(outcome))
         }
     };
+
     let result = SendResult {
         code: Some(problem.body.code.clone()),
         detail: Some(problem.body.detail.clone()),

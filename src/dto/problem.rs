@@ -10,7 +10,7 @@ use poem_openapi::error as openapi;
 use serde::Serialize;
 use tertulia_base::limits;
 use tertulia_broker::error::{BrokerError, FieldViolation, Outcome};
-use tertulia_broker::{Quota, redact_tokens};
+use tertulia_broker::{Difference, Quota, redact_tokens};
 use tertulia_httpd::head_error::HeadError;
 use tertulia_types::codes::{self, Code};
 use tertulia_types::problem::{self as types, FieldError};
@@ -224,18 +224,11 @@ impl From<BrokerError> for Problem {
     fn from(error: BrokerError) -> Self {
         // WebSocket frames do not pass through `to_response`, so redact here too.
         let problem = Self::new(error_code(&error), redact_tokens(&error.to_string()));
+
         match error {
             BrokerError::Invalid(violations) => Self::from_violations(violations),
             BrokerError::ConfigConflict(differences) => {
-                let to_error = |it: &tertulia_broker::Difference| FieldError {
-                    field: it.field.to_owned(),
-                    message: format!(
-                        "requested {}, but the current value is {}",
-                        it.requested, it.actual
-                    ),
-                    code: "differs".to_owned(),
-                };
-                problem.with_errors(differences.iter().map(to_error).collect())
+                problem.with_errors(differences.iter().map(difference_error).collect())
             }
             BrokerError::UserQuotaExceeded { quota, .. } => {
                 let field = format!("quotas.{}", quota.name());
@@ -315,11 +308,22 @@ fn error_code(error: &BrokerError) -> Code {
     }
 }
 
+/// Describes a setting whose requested value differs from the current one.
+fn difference_error(difference: &Difference) -> FieldError {
+    let Difference { field, requested, actual } = difference;
+    FieldError {
+        field: (*field).to_owned(),
+        message: format!("requested {requested}, but the current value is {actual}"),
+        code: "differs".to_owned(),
+    }
+}
+
 /// Converts an error from the framework or a handler to a problem.
 pub fn from_error(error: &poem::Error) -> Problem {
     if let Some(problem) = error.downcast_ref::<Problem>() {
         return problem.clone();
     }
+
     if error.is::<NotFoundError>() {
         return Problem::new(
             codes::NOT_FOUND,
@@ -332,15 +336,18 @@ pub fn from_error(error: &poem::Error) -> Problem {
             "the route does not support this method; use one listed in the `Allow` header",
         );
     }
+
     if error.is::<openapi::AuthorizationError>() {
         return BrokerError::Unauthenticated.into();
     }
+
     if let Some(error) = error.downcast_ref::<openapi::ParseParamError>() {
         return Problem::invalid(error.name, error.reason.clone(), "invalid");
     }
     if let Some(error) = error.downcast_ref::<openapi::ParsePathError>() {
         return Problem::invalid("path", error.reason.clone(), "invalid");
     }
+
     from_status(error.status(), &error.to_string())
 }
 
@@ -375,6 +382,7 @@ pub fn from_head_error(error: HeadError) -> Problem {
         problem.body.status = i32::from(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE.as_u16());
         problem
     };
+
     match error {
         HeadError::TooLarge => too_large(format!(
             "the request line and headers exceed the limit of {} bytes or {} header fields",
@@ -395,16 +403,22 @@ pub fn from_head_error(error: HeadError) -> Problem {
 /// Returns the problem for a batch in which no item succeeded. If any item has an unknown outcome,
 /// its problem is used for the whole batch. Otherwise the first item's problem is used.
 pub fn batch_problem(problems: Vec<Problem>, field: impl Fn(usize) -> String) -> Problem {
-    let errors = problems.iter().enumerate().map(|(index, problem)| FieldError {
-        field: field(index),
-        message: problem.body.detail.clone(),
-        code: problem.body.code.clone(),
-    });
-    let errors = errors.collect();
+    let errors = problems
+        .iter()
+        .enumerate()
+        .map(|(index, problem)| FieldError {
+            field: field(index),
+            message: problem.body.detail.clone(),
+            code: problem.body.code.clone(),
+        })
+        .collect();
+
     let unknown = problems.iter().find(|problem| problem.is_outcome_unknown());
-    let primary = unknown.or(problems.first()).cloned();
-    let primary = primary.unwrap_or_else(|| Problem::new(codes::INTERNAL, "internal error"));
-    primary.with_errors(errors)
+    unknown
+        .or(problems.first())
+        .cloned()
+        .unwrap_or_else(|| Problem::new(codes::INTERNAL, "internal error"))
+        .with_errors(errors)
 }
 
 /// Returns the problem for a request that has no credentials.

@@ -14,16 +14,20 @@ const NAME_CHARS_MAX: usize = 200;
 impl Problem {
     /// Names the objects in the request's `path`, which matches `template`.
     pub fn with_path_names(mut self, template: &str, path: &str) -> Self {
-        // The path of a pattern grant names two users, and an error could concern either.
+        // The path of a pattern grant names two users, and an error could concern either, so name
+        // neither.
         if template.ends_with("{grantee}") {
             return self;
         }
-        // The path names the source of a move or redrive, but only its destination can be full.
+
+        // The path names the source of a move or redrive, but only its destination can be full, so
+        // say that.
         if self.body.status == 429
             && (template.ends_with("/moves") || template.ends_with("/redrives"))
         {
             self.body.detail = self.body.detail.replace("this queue or topic", "the destination");
         }
+
         let segments = template.split('/').zip(path.split('/'));
         let objects = segments.filter_map(|(parameter, segment)| {
             Some((object_kind(parameter)?, percent_decode(segment)?.into_owned()))
@@ -66,13 +70,18 @@ pub fn name_objects(detail: &str, objects: &[(&str, impl AsRef<str>)]) -> String
         .iter()
         .map(|(kind, name)| format!("{kind} `{}`", truncate(name.as_ref(), NAME_CHARS_MAX)))
         .collect();
+
     let missing = objects.iter().enumerate().find_map(|(index, (kind, _))| {
         let remedy = detail.strip_prefix(*kind)?.strip_prefix(" not found")?;
-        // Unlike other names, those of subscriptions and messages are not global.
-        let parent = names[..index].last().filter(|_| *kind != "user");
-        let parent = parent.map_or_else(String::new, |it| format!(" in {it}"));
+        // Unlike other names, those of subscriptions and messages are not global, so add the
+        // parent.
+        let parent = names[..index]
+            .last()
+            .filter(|_| *kind != "user")
+            .map_or_else(String::new, |parent| format!(" in {parent}"));
         Some(format!("{} not found{parent}{remedy}", names[index]))
     });
+
     redact_tokens(&missing.unwrap_or_else(|| format!("{}: {detail}", names.join(", "))))
 }
 

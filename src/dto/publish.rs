@@ -5,7 +5,17 @@ use tertulia_types::publish::{PublishResponse, PublishResult};
 
 /// Combines the result of each message with the number of subscriptions that it matched.
 pub fn with_matches(response: SendResponse, matches: Vec<i32>) -> PublishResponse {
-    let to_result = |(result, match_count): (SendResult, i32)| PublishResult {
+    let results = response
+        .results
+        .into_iter()
+        .zip(matches)
+        .map(|(result, match_count)| publish_result(result, match_count))
+        .collect();
+    PublishResponse { results, failed_count: response.failed_count }
+}
+
+fn publish_result(result: SendResult, match_count: i32) -> PublishResult {
+    PublishResult {
         index: result.index,
         status: result.status,
         id: result.id,
@@ -15,7 +25,5 @@ pub fn with_matches(response: SendResponse, matches: Vec<i32>) -> PublishRespons
         detail: result.detail,
         retryable: result.retryable,
         matched_subscriptions: match_count,
-    };
-    let results = response.results.into_iter().zip(matches).map(to_result).collect();
-    PublishResponse { results, failed_count: response.failed_count }
+    }
 }

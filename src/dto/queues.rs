@@ -53,12 +53,18 @@ same_variants!(DeletionMode, broker::MessagePolicy, [Discard, Drain, IfEmpty]);
 /// Builds the view of a queue for `caller`, without statistics.
 pub fn queue_view(broker: &Broker, caller: &Caller, entry: Entry<Queue>) -> QueueView {
     let queue = &entry.value;
-    let links = broker.subscriptions.links_into(entry.record.generation).into_iter();
-    let links = links.filter(|(topic, _)| caller.covers(Kind::Topic, topic));
-    let links: Vec<_> =
-        links.map(|(topic, subscription)| LinkView { topic, subscription }).collect();
+
+    // An API key does not see the names of topics and queues that it does not cover.
+    let links: Vec<_> = broker
+        .subscriptions
+        .links_into(entry.record.generation)
+        .into_iter()
+        .filter(|(topic, _)| caller.covers(Kind::Topic, topic))
+        .map(|(topic, subscription)| LinkView { topic, subscription })
+        .collect();
     let mut config = queue.config.clone();
     config.dead_letter_queue.take_if(|name| !caller.covers(Kind::Queue, name));
+
     QueueView {
         source_subscriptions: (!links.is_empty()).then_some(links),
         // The name is empty if the owner was deleted and their queues are still being removed.

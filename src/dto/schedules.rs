@@ -72,6 +72,7 @@ impl FromBroker<ScheduledMessage> for ScheduleMessage {
         let is_default_type = content.content_type == content.body.default_content_type();
         let (body, body_base64) = split_body(content.body);
         let non_empty = |map: BTreeMap<String, String>| (!map.is_empty()).then_some(map);
+
         Self {
             body,
             body_base64,
@@ -97,6 +98,7 @@ impl FromBroker<ScheduleInfo> for ScheduleView {
             Some(reason) => ("suspended", Some(reason)),
             None => ("active", None),
         };
+
         Self {
             name: entry.name,
             sender: schedule.sender_name.clone(),

@@ -41,6 +41,7 @@ impl FromBroker<SearchReport> for SearchResult {
             gaps.moving_messages.then_some("moving_messages"),
         ];
         let skipped: Vec<String> = skipped.into_iter().flatten().map(str::to_owned).collect();
+
         let items = matches
             .into_iter()
             .map(|(queue, message)| SearchMatch { queue, message: browsed_message(message, true) });

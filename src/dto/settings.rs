@@ -145,6 +145,7 @@ pub fn keywords(setting: &Setting) -> Vec<(&'static str, serde_json::Value)> {
             vec![("allOf", json!([{ "$ref": format!("#/components/schemas/{name}") }]))]
         }
     };
+
     // The default goes in the description. With the `default` keyword, generated clients would send
     // it in every PATCH and reset the setting.
     let default = match setting.default_value() {
@@ -153,6 +154,7 @@ pub fn keywords(setting: &Setting) -> Vec<(&'static str, serde_json::Value)> {
         None => "none".to_owned(),
     };
     keywords.push(("description", format!("{} Default: {default}.", setting.description()).into()));
+
     keywords.extend(constraint(setting).iter().flat_map(Constraint::keywords));
     keywords
 }

@@ -119,6 +119,7 @@ pub fn parse_items(
     prefix: &str,
 ) -> Vec<(ReceiptPosition, Result<Settlement, Problem>)> {
     let mut items = Vec::with_capacity(request.ack.as_ref().map_or(0, Vec::len));
+
     for (index, item) in request.ack.into_iter().flatten().enumerate() {
         let parsed = item.into_string().ok_or_else(|| {
             Problem::invalid(format!("{prefix}ack[{index}]"), "must be a string", "type")
@@ -127,12 +128,14 @@ pub fn parse_items(
         let position = ReceiptPosition { action: SettlementAction::Ack, index, receipt };
         items.push((position, parsed.map(|receipt| Settlement::new(receipt, Action::Ack))));
     }
+
     items.extend(parse_objects(prefix, SettlementAction::Extend, request.extend, |item| {
         Settlement::new(item.receipt, Action::extension(item.lease_seconds, item.fail_on_expiry))
     }));
     items.extend(parse_objects(prefix, SettlementAction::Release, request.release, |item| {
         release_settlement(item.receipt, item.outcome, item.delay_seconds, item.reason)
     }));
+
     items
 }
 
@@ -206,6 +209,7 @@ pub fn settlement_result(
         Ok(lease) => ("done", lease, None),
         Err((status, problem)) => (status, None, Some(problem)),
     };
+
     let result = SettlementResult {
         action: position.action,
         index: to_i32(position.index),

@@ -33,6 +33,7 @@ fn resource_stats(broker: &Broker, row: stats::ResourceStats) -> ResourceStats {
     };
     let [ready, leased, delayed, retrying, dead] = row.sample.level.messages.map(to_i64);
     let (dead_letter_queue, in_dead_letter_queue) = row.in_dead_letter_queue.unzip();
+
     ResourceStats {
         kind: kind.to_owned(),
         name: row.name,

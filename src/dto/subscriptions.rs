@@ -50,6 +50,7 @@ impl<'de> Visitor<'de> for ConfigVisitor {
                     None
                 }
             };
+
             if let Some(field) = duplicate {
                 return Err(serde::de::Error::duplicate_field(field));
             }

@@ -165,6 +165,7 @@ impl Violations {
     /// Validates a string field of `T`, if present.
     pub fn check_text<T: Validate>(&mut self, field: &'static str, value: Option<&str>) {
         let Some(value) = value else { return };
+
         match constraint_for::<T>(field) {
             Constraint::UserName => {
                 if let Err(error) = UserName::parse(value) {
@@ -180,6 +181,7 @@ impl Violations {
             Constraint::NodeId if NodeId::parse(value).is_none() => {
                 self.add(field, "must be a node id of 16 lowercase hexadecimal digits", "pattern");
             }
+
             Constraint::Text(min, max) => self.check_length(field, value.chars().count(), min, max),
             Constraint::Printable(min, max) => {
                 self.check_length(field, value.chars().count(), min, max);
@@ -203,6 +205,7 @@ impl Violations {
                     );
                 }
             }
+
             _ => {}
         }
     }
@@ -245,9 +248,11 @@ impl Violations {
         else {
             return;
         };
+
         if map.len() > max_entries {
             self.add(field, format!("must contain at most {max_entries} entries"), "length");
         }
+
         for (key, value) in map {
             if !is_valid_key(key) {
                 let key_prefix: String = key.chars().take(40).collect();
