@@ -124,6 +124,7 @@ impl Acceptors {
             }
             other => return Err(read_error(other)),
         };
+
         state.ok_or_else(|| {
             self.record_corruption(key, true);
             read_error(())
@@ -205,6 +206,7 @@ impl Acceptors {
             Ok(submitted) => submitted,
             Err(error) => return Ok(Err(error)),
         };
+
         // The caller may be canceled, so a separate task removes the state from `pending` once it
         // is durable.
         let (sender, durable) = oneshot::channel();
@@ -217,6 +219,7 @@ impl Acceptors {
             }
             let _ = sender.send(is_durable);
         }));
+
         match durable.await {
             Ok(true) => Ok(Ok(response)),
             _ => Err(closed_error(())),
@@ -237,14 +240,17 @@ impl Acceptors {
             Some((state, _)) => state.clone(),
             None => self.load(key)?,
         };
+
         let (response, extra_row) = match operation(&mut state) {
             Ok(response) => response,
             Err(error) => return Ok(Err(error)),
         };
+
         let mut ops = vec![put(rows::row_key(key), &state)];
         ops.extend(extra_row);
         let admission = self.store.admit(class, ops.iter().map(RowOp::bytes).sum())?;
         let ticket = self.store.submit(admission, ops);
+
         let writes = pending.get(key).map_or(0, |(_, writes)| *writes);
         pending.insert(key.clone(), (state, writes + 1));
         Ok(Ok(PendingResponse { response, ticket }))
@@ -258,6 +264,7 @@ impl Acceptors {
         tombstones: Vec<KeyVersion>,
     ) -> Result<(Vec<KeyVersion>, Ticket), Unavailable> {
         let pending = self.pending();
+
         let mut floor = Floor::default();
         let mut ops = Vec::new();
         let mut removed = Vec::new();
@@ -269,14 +276,17 @@ impl Acceptors {
             if pending.contains_key(&key) || !state.accepted.as_ref().is_none_or(is_free) {
                 continue;
             }
+
             floor = floor.join(Floor { version, ballot: state.promised });
             let delete = |table| RowOp::Delete { table, key: rows::row_key(&key).into() };
             ops.extend([delete(Table::Records), delete(Table::Acceptors)]);
             removed.push((key, version));
         }
+
         if removed.is_empty() {
             return Ok((removed, self.store.barrier()));
         }
+
         let bytes = ops.iter().map(RowOp::bytes).sum::<usize>() + FLOOR_BYTES;
         let admission = self.store.admit(WriteClass::Reserve, bytes)?;
         ops.push(self.shared_floor.raise(floor));
@@ -293,12 +303,14 @@ impl Acceptors {
     ) -> Result<(Vec<AcceptorEntry>, Option<RecordKey>), Unavailable> {
         // Wait until all submitted promises are durable, so that the scan sees them.
         self.store.barrier().await.map_err(closed_error)?;
-        let from = after.map(rows::row_key);
-        let from = from.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+
+        let after = after.map(rows::row_key);
+        let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let scanned = self
             .store
             .scan(Table::Acceptors, from, Bound::Unbounded, PAGE_ROWS)
             .map_err(read_error)?;
+
         let mut is_last_page = scanned.len() < PAGE_ROWS;
         let mut bytes = 0;
         let mut states = Vec::new();
@@ -311,6 +323,7 @@ impl Acceptors {
                 self.record_corruption(&key, false);
                 return Err(read_error(()));
             }
+
             if let Some(row) = row.filter(|_| include(&key)) {
                 bytes += row_key.len() + row.bytes.len();
                 // A frame can hold any single state, or several that stay within this limit.
@@ -320,9 +333,11 @@ impl Acceptors {
                 }
                 states.push((key.clone(), postcard::from_bytes(&row.bytes).map_err(read_error)?));
             }
+
             // The key of a corrupt row may be wrong, so it cannot serve as the cursor.
             last = is_intact.then_some(key).or(last);
         }
+
         Ok((states, last.filter(|_| !is_last_page)))
     }
 
@@ -336,21 +351,28 @@ impl Acceptors {
         loop {
             self.store.barrier().await.map_err(closed_error)?;
             let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let keys = self.store.keys(Table::Acceptors, from, Bound::Unbounded, PAGE_ROWS);
-            let keys = keys.map_err(read_error)?;
-            // The key of a corrupt row may be wrong: using it as the cursor could loop forever.
+            let keys = self
+                .store
+                .keys(Table::Acceptors, from, Bound::Unbounded, PAGE_ROWS)
+                .map_err(read_error)?;
+
+            // The key of a corrupt row may be wrong, so the last intact key is the cursor.
+            // Otherwise this could loop forever.
             after = keys.iter().rfind(|(_, size)| size.is_some()).map(|(key, _)| key.clone());
+
             let is_stale =
                 |row_key: &Vec<u8>| rows::record_key(row_key).is_ok_and(|key| is_stale(&key));
             let stale = keys.into_iter().map(|(key, _)| key).filter(is_stale);
             let ops: Vec<RowOp> = stale
                 .map(|key| RowOp::Delete { table: Table::Acceptors, key: key.into() })
                 .collect();
+
             if !ops.is_empty() {
                 let bytes = ops.iter().map(RowOp::bytes).sum();
                 let admission = self.store.admit(WriteClass::Reserve, bytes)?;
                 self.store.submit(admission, ops).await.map_err(closed_error)?;
             }
+
             if after.is_none() {
                 return Ok(());
             }
@@ -371,27 +393,18 @@ impl Acceptors {
             self.store.submit(admission, vec![self.shared_floor.raise(floor)])
         };
         ticket.await.map_err(closed_error)?;
-        // The floor's ballot applies only to garbage-collected records. Nothing was promised for a
-        // key without a row, so its promise is reset before the remote state is merged.
-        let absent = self.shared_floor.get().acceptor();
-        let join = |local: &mut Acceptor, remote: &Acceptor| {
-            let before = local.clone();
-            if before == absent && remote.accepted.is_some() {
-                local.promised = Ballot::default();
-            }
-            let is_certain = local.join(remote);
-            // `Err` skips the write of an unchanged state.
-            if *local == before { Err(is_certain) } else { Ok(is_certain) }
-        };
-        let join = &join;
-        let mut skipped_votes = Vec::new();
+
+        let absent = &self.shared_floor.get().acceptor();
         let merges = states.into_iter().map(|(key, remote)| async move {
-            let merged =
-                self.execute(&key, WriteClass::Reserve, |local| join(local, &remote)).await;
+            let merged = self
+                .execute(&key, WriteClass::Reserve, |local| join_remote(local, &remote, absent))
+                .await;
             merged.map(|(Ok(is_certain) | Err(is_certain))| {
                 remote.accepted.filter(|_| !is_certain).map(|vote| (key, vote))
             })
         });
+
+        let mut skipped_votes = Vec::new();
         for merged in join_all(merges).await {
             skipped_votes.extend(merged?);
         }
@@ -422,6 +435,22 @@ impl Acceptors {
             }
         }
     }
+}
+
+/// Joins a remote acceptor's state into `local`, and returns the result of [`Acceptor::join`]. That
+/// is wrapped in `Err` if nothing changed, which skips the write. `absent` is the state of a key
+/// without a row.
+fn join_remote(local: &mut Acceptor, remote: &Acceptor, absent: &Acceptor) -> Result<bool, bool> {
+    let before = local.clone();
+
+    // The floor's ballot applies only to garbage-collected records. Nothing was promised for a
+    // key without a row, so its promise is reset before the remote state is merged.
+    if before == *absent && remote.accepted.is_some() {
+        local.promised = Ballot::default();
+    }
+
+    let is_certain = local.join(remote);
+    if *local == before { Err(is_certain) } else { Ok(is_certain) }
 }
 
 #[cfg(test)]

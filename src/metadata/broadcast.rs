@@ -69,6 +69,7 @@ impl Task for LayoutWatch {
         self.version = self.client.layout_version();
         let deps = &self.client.deps;
         let peers = deps.layouts.peers();
+
         for node in peers.iter().copied() {
             let client = self.client.clone();
             deps.tasks.start(&format!("metadata_sync:{node}"), move || PeerSync {
@@ -79,8 +80,10 @@ impl Task for LayoutWatch {
                 mismatch: DigestMismatch::default(),
             });
         }
+
         deps.clock.retain_members(&peers);
         deps.clock.set_member(deps.layouts.current().layout.is_participant(deps.node));
+
         if self.version > 1 {
             let name = format!("layout_propagation:{}", self.version);
             let context = (self.client.clone(), self.version);
@@ -88,6 +91,7 @@ impl Task for LayoutWatch {
                 client.propagate_layout(version)
             });
         }
+
         Step::next(Wake::EVENT)
     }
 
@@ -111,17 +115,20 @@ impl Task for PeerSync {
         if !client.deps.layouts.current().peers.contains(&self.node) {
             return Step::DONE;
         }
+
         let is_due = self.compared_at.is_none_or(|at| at.elapsed() >= COMPARE_RECORDS_INTERVAL)
             | self.mismatch.update_and_check(client.mismatched_digests(self.node));
         let mode = if is_due { CompareMode::Always } else { CompareMode::IfNeeded };
         let result = client.sync_from(self.node, &mut self.cursor, mode).await;
         client.uncontacted.lock().remove(&self.node);
+
         match result {
             Some(true) => self.compared_at = Some(Instant::now()),
             Some(false) => {}
             // The member may have restarted, so the next sync compares all records.
             None => self.compared_at = None,
         }
+
         let error = result
             .is_none()
             .then_some("failed to sync metadata because the node is not responding");
@@ -150,6 +157,8 @@ impl AcceptorClient {
         let request = Request::Decided(records());
         let mut responses = self.call_all(&self.peers(), &request, REGISTER_CALL_TIMEOUT);
         self.learn(records()).await?;
+
+        // Collect acknowledgments. A revocation keeps waiting for a member that has not learned it.
         let mut pending: BTreeSet<NodeId> =
             self.peers().into_iter().filter(|node| is_revocation || self.is_up(*node)).collect();
         let mut acked = BTreeSet::from([self.deps.node]);
@@ -157,10 +166,12 @@ impl AcceptorClient {
         let started = Instant::now();
         let mut quorum_at = None;
         let timeout = if is_revocation { REGISTER_CALL_TIMEOUT } else { BROADCAST_TIMEOUT };
+
         while !pending.is_empty() {
             if quorum_at.is_none() && is_quorum(&view, &acked) {
                 quorum_at = Some(Instant::now());
             }
+
             let next_response = tokio::time::timeout_at(started + timeout, responses.recv()).await;
             let Ok(Some((node, response))) = next_response else { break };
             if let Some(Response::Learned) = response {
@@ -170,6 +181,7 @@ impl AcceptorClient {
                 pending.remove(&node);
             }
         }
+
         // A node that the latest layout removed may not know that yet, and may still trust its
         // catalog. Until the layout has propagated, acks from all members are not enough.
         let is_layout_propagated =
@@ -180,6 +192,8 @@ impl AcceptorClient {
         {
             return Ok(());
         }
+
+        // Some node may have missed the revocation, so wait until it no longer trusts its catalog.
         let quorum_at = match quorum_at {
             None if is_quorum(&view, &acked) => Instant::now(),
             None => return Err(ChangeError::Unknown),
@@ -208,15 +222,18 @@ impl AcceptorClient {
         if self.layout_version() != version {
             return Step::DONE;
         }
+
         let key = RecordKey::layout();
-        // A layout is activated just before its record enters the catalog.
-        let is_current = |record: &Arc<Record>| matches!(&record.value, Value::Layout(it) if it.version >= version);
+        // A layout is activated just before its record enters the catalog, so retry if that lags.
+        let is_current = |record: &Arc<Record>| matches!(&record.value, Value::Layout(layout) if layout.version >= version);
         let Some(record) = self.deps.catalog.get(&key).filter(is_current) else {
             return Step::next(Wake::after(CHANGES_POLL_INTERVAL / 10));
         };
+
         if let Err(error) = self.broadcast(&key, &record, true).await {
             return Step::next(Wake::after(CHANGES_POLL_INTERVAL)).transient_error(Some(error));
         }
+
         tokio::time::sleep(REVOCATION_TIMEOUT).await;
         self.propagated_layout.fetch_max(version, Ordering::SeqCst);
         Step::DONE
@@ -237,6 +254,7 @@ impl AcceptorClient {
     ) -> Option<bool> {
         let sync_started_ms = self.deps.clock.boottime_ms();
         let mut has_compared = false;
+
         loop {
             let request = self.changes_request(*cursor);
             let sent_ms = self.deps.clock.boottime_ms();
@@ -246,6 +264,7 @@ impl AcceptorClient {
                 return None;
             };
             self.record_clocks(node, &clocks, sent_ms);
+
             let Some(changed) = changed else {
                 // The changelog does not reach back to the cursor. A full comparison covers the
                 // changes before `next_position`, and the changelog covers the rest.
@@ -254,7 +273,9 @@ impl AcceptorClient {
                 *cursor = ChangelogCursor { log_id, after: next_position };
                 continue;
             };
-            // Waiting for an empty batch could take forever, if a record changes in every round trip.
+
+            // Stop at the first batch that is not full. Waiting for an empty batch could take
+            // forever, if a record changes in every round trip.
             let is_caught_up = changed.len() < CHANGES_BATCH_MAX;
             let keys = self.outdated_keys(changed);
             self.pull_records(node, keys).await?;
@@ -263,10 +284,12 @@ impl AcceptorClient {
                 break;
             }
         }
+
         if mode != CompareMode::IfNeeded && !has_compared {
             self.compare_with(node, mode).await?;
             has_compared = true;
         }
+
         self.record_sync(node, sync_started_ms);
         Some(has_compared)
     }
@@ -282,12 +305,14 @@ impl AcceptorClient {
         let clock = &self.deps.clock;
         let read_at = sent_ms..=clock.boottime_ms();
         for report in clocks.iter().filter(|report| report.member != self.deps.node) {
-            match report.member == peer {
-                true => clock.observe(peer, report.wall_ms, &read_at),
-                false => clock.observe_indirect(report, &read_at),
+            if report.member == peer {
+                clock.observe(peer, report.wall_ms, &read_at);
+            } else {
+                clock.observe_indirect(report, &read_at);
             }
         }
-        // A member may have left while the request was in flight.
+
+        // A member may have left while the request was in flight, so drop its readings again.
         clock.retain_members(&self.deps.layouts.current().peers);
     }
 
@@ -297,6 +322,7 @@ impl AcceptorClient {
             return None;
         };
         let local = self.deps.catalog.digests();
+
         // Start at a different bucket for each peer, so that a record pulled from one is not pulled
         // from the next.
         let first_bucket = node.0.to_le_bytes()[0];
@@ -304,6 +330,7 @@ impl AcceptorClient {
             if local.get(usize::from(bucket)) == remote.get(usize::from(bucket)) {
                 continue;
             }
+
             let Response::Versions(versions) = self.call(node, &Request::Versions(bucket)).await?
             else {
                 return None;
@@ -311,6 +338,7 @@ impl AcceptorClient {
             if mode == CompareMode::AlwaysAndCollect {
                 self.free_collected_records(bucket, &versions).await?;
             }
+
             let keys = self.outdated_keys(versions);
             self.pull_records(node, keys).await?;
         }
@@ -351,6 +379,7 @@ impl AcceptorClient {
             else {
                 return None;
             };
+
             let received: BTreeSet<&RecordKey> = records.iter().map(|(key, _)| key).collect();
             match received.iter().next_back() {
                 // The response preserves the request order. A key that is missing before the last
@@ -358,6 +387,7 @@ impl AcceptorClient {
                 Some(last) => keys.retain(|key| key > *last),
                 None => keys.retain(|key| !batch.contains(key)),
             }
+
             let now_ms = self.deps.clock.wall_ms();
             // A locally known record is updated regardless of the wall clock: a revoked session
             // must not be missed just because the clock is temporarily wrong.
@@ -366,6 +396,7 @@ impl AcceptorClient {
             };
             let records: Vec<RecordEntry> = records.into_iter().filter(should_learn).collect();
             metrics::counter!("tertulia_records_pulled_total").increment(records.len() as u64);
+
             if self.learn_reported_records(records).await.is_err() {
                 self.pull_layout(node).await;
                 return None;

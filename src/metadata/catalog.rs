@@ -19,7 +19,7 @@ use tertulia_base::shares::Ledger;
 use tertulia_base::tasks::fail_if_poisoned;
 use tertulia_protocol::crdt::versioned::Versioned;
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Value};
-use tertulia_store::{ReadError, ScannedRow, Table};
+use tertulia_store::{ReadError, Row, ScannedRow, Table};
 use tokio::sync::{Notify, watch};
 
 /// Reads a limited number of rows from a table, in key order.
@@ -65,32 +65,36 @@ impl Catalog {
     /// [`Store::scan`]: tertulia_store::Store::scan
     pub fn open(scan: impl Scan) -> Result<Arc<Self>, RegistersOpenError> {
         let mut catalog = Self::new();
-        let mut corrupt_keys = Vec::new();
         let mut result = Ok(());
         for_each_row(&scan, Table::Records, |row_key, row| {
-            let load_row = || -> Result<(), RegistersOpenError> {
-                *catalog.is_partial.get_mut() |= row.is_none();
-                // The key may be corrupt too.
-                let key = match (rows::record_key(&row_key), &row) {
-                    (Err(_), None) => return Ok(()),
-                    (key, _) => key?,
-                };
-                match row {
-                    Some(row) => catalog.publish(&key, Arc::new(rows::decode(key.kind, &row)?)),
-                    None => corrupt_keys.push(key),
-                }
-                Ok(())
-            };
             if result.is_ok() {
-                result = load_row();
+                result = catalog.load_row(&row_key, row);
             }
         })?;
         result?;
+
         if let Some(layout) = rows::read_layout(&scan)? {
             catalog.publish(&RecordKey::layout(), Arc::new(layout));
         }
-        catalog.corrupt_keys = corrupt_keys;
+
         Ok(Arc::new(catalog))
+    }
+
+    /// Adds a stored record, or notes that its row is corrupt if `row` is `None`.
+    fn load_row(&mut self, row_key: &[u8], row: Option<Row>) -> Result<(), RegistersOpenError> {
+        *self.is_partial.get_mut() |= row.is_none();
+
+        // The key of a corrupt row may be corrupt too, in which case the row is skipped.
+        let key = match (rows::record_key(row_key), &row) {
+            (Err(_), None) => return Ok(()),
+            (key, _) => key?,
+        };
+
+        match row {
+            Some(row) => self.publish(&key, Arc::new(rows::decode(key.kind, &row)?)),
+            None => self.corrupt_keys.push(key),
+        }
+        Ok(())
     }
 
     /// Returns whether records may be permanently missing because no other node has them.
@@ -114,9 +118,11 @@ impl Catalog {
         let applied = index.apply(key, record);
         let has_deleted_streams = !index.deleted_streams.is_empty();
         drop(index);
+
         if has_deleted_streams {
             self.stream_deleted.notify_one();
         }
+
         match applied {
             Ok(true) => self.change_count.send_modify(|count| *count += 1),
             Ok(false) => {}

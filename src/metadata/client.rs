@@ -102,6 +102,7 @@ impl AcceptorClient {
         let changelog = Arc::new(Changelog::new((*deps.rng).u64()));
         let store = &deps.store;
         let floor = Arc::new(SharedFloor::open(&deps.store)?);
+
         Ok(Arc::new(Self {
             acceptors: Acceptors::new(store.clone(), deps.spawn.clone(), floor.clone()),
             learner: Arc::new(Learner::new(
@@ -159,9 +160,12 @@ impl AcceptorClient {
         let active = self.deps.layouts.current();
         let mut times = self.sync_times.lock();
         times.by_member_ms.insert(member, synced_ms);
+
         let earliest =
             active.peers.iter().map(|other| times.by_member_ms.get(other).copied()).min();
         times.all_synced_at = earliest.flatten().map(|earliest| (active.id, earliest));
+
+        // Add members, most recently synced first, until they form a read quorum with this node.
         let mut latest: Vec<(u64, NodeId)> =
             times.by_member_ms.iter().map(|(node, synced_ms)| (*synced_ms, *node)).collect();
         latest.sort_unstable_by(|a, b| b.cmp(a));
@@ -171,6 +175,7 @@ impl AcceptorClient {
             quorum::is_read_quorum(active.placement.members(), &covered)
         });
         times.quorum_synced_at = oldest_needed.map(|(synced_ms, _)| (active.id, synced_ms));
+
         drop(times);
         self.synced_notify.notify_waiters();
     }
@@ -249,17 +254,20 @@ impl AcceptorClient {
         loop {
             let notified = self.synced_notify.notified();
             let layout = self.deps.layouts.current();
+
             let is_synced = |other: &NodeId| {
                 let synced_ms = self.sync_times.lock().by_member_ms.get(other).copied();
                 synced_ms.is_some_and(|synced_ms| synced_ms >= since_ms)
             };
             let is_view_synced =
                 |view: View| self.has_synced_quorum(&view, |synced_ms| synced_ms >= since_ms);
+
             if self.deps.layouts.peers().iter().all(|it| is_synced(it) || !self.is_up(*it))
                 && layout.placement.acceptors().all(is_view_synced)
             {
                 return;
             }
+
             notified.await;
         }
     }
@@ -312,11 +320,13 @@ impl AcceptorClient {
     ) -> mpsc::Receiver<NodeResponse> {
         let (sender, receiver) = mpsc::channel(nodes.len().max(1));
         let body: Bytes = encode(request).into();
+
         for node in nodes.iter().copied() {
             let client = Arc::clone(self);
             let sender = sender.clone();
             let request = request.clone();
             let body = body.clone();
+
             self.deps.spawn.task(Box::pin(async move {
                 let response = if node == client.deps.node {
                     Some(client.handle(request).await)
@@ -326,6 +336,7 @@ impl AcceptorClient {
                 let _ = sender.send((node, response)).await;
             }));
         }
+
         receiver
     }
 

@@ -30,12 +30,14 @@ impl Buckets {
     pub(super) fn update(&mut self, key: &RecordKey, old: Option<u64>, new: Option<u64>) {
         let key_hash = Sha256::digest(row_key(key));
         let bucket = &mut self.0[usize::from(key_hash[0])];
+
         for version in [old, new].into_iter().flatten() {
-            let hash = Sha256::new().chain_update(key_hash).chain_update(version.to_le_bytes());
-            let hash = hash.finalize();
+            let hash =
+                Sha256::new().chain_update(key_hash).chain_update(version.to_le_bytes()).finalize();
             bucket.digest ^=
                 u64::from_le_bytes(hash[..8].try_into().expect("the slice has 8 bytes"));
         }
+
         match new {
             Some(_) => _ = bucket.keys.insert(key.clone()),
             None => _ = bucket.keys.remove(key),

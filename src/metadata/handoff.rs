@@ -57,6 +57,7 @@ impl AcceptorClient {
             else {
                 return None;
             };
+
             for (key, vote) in self.acceptors.merge(floor, states).await.ok()? {
                 if self.has_surviving_quorum(&key) {
                     self.complete_pending_change(&key).await.ok()?;
@@ -68,11 +69,13 @@ impl AcceptorClient {
                     self.acceptors.salvage(&key, vote).await.ok()?;
                 }
             }
+
             after = next;
             if after.is_none() {
                 break;
             }
         }
+
         // Also fetch the member's decided records, such as the queues and topics that it stores
         // data for. Free the records that were garbage-collected while this node was not a member.
         // Otherwise it would trust stale records, such as that of a deleted user.
@@ -128,6 +131,7 @@ impl AcceptorClient {
         let is_acceptor =
             |key: &RecordKey| self.view_of(key).old_set_only().contains(self.deps.node);
         let page = self.acceptors.page(after, is_acceptor, is_required).await.ok()?;
+
         let known_version =
             |key: &RecordKey| self.deps.catalog.get(key).map_or(0, |record| record.version);
         let is_unconfirmed = |(key, state): &&(RecordKey, Acceptor)| {
@@ -140,12 +144,14 @@ impl AcceptorClient {
         if unconfirmed_keys.is_empty() {
             return Some(page);
         }
+
         let confirmations =
             unconfirmed_keys.into_iter().map(|key| async move { self.confirm(&key).await });
         let mut results = stream::iter(confirmations).buffer_unordered(CONFIRM_CONCURRENCY);
         while let Some(result) = results.next().await {
             result.ok()?;
         }
+
         self.acceptors.page(after, is_acceptor, is_required).await.ok()
     }
 }

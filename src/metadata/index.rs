@@ -134,24 +134,21 @@ impl Index {
                 None
             }
         };
+
         self.buckets.update(key, old.as_ref().map(|old| old.version), Some(record.version));
         if let Some(old) = &old {
             self.remove_from_indexes(key, old);
-            let still_exists =
-                record.state != RecordState::Free && record.generation == old.generation;
-            if is_stream(key.kind) && old.state != RecordState::Free && !still_exists {
-                self.deleted_streams.push(old.generation);
-            }
-        } else if is_stream(key.kind) && record.state == RecordState::Free {
-            // The previous record may have been lost to corruption on this node. Its data may still
-            // exist, so schedule it for deletion.
-            self.deleted_streams.push(record.generation);
         }
+        if is_stream(key.kind) {
+            self.deleted_streams.extend(deleted_generation(old.as_deref(), &record));
+        }
+
         self.add_to_indexes(key, &record);
         if record.state == RecordState::Free {
             let charge = old.as_ref().and_then(|old| memory_charge(old.state, &old.value));
             self.add_tombstone(key, charge.map_or(UNKNOWN_OWNER, |(user, _)| user));
         }
+
         if let Some(user) = old.as_deref().and_then(Record::user) {
             self.expire_orphaned_credentials(user.id);
         }
@@ -161,6 +158,7 @@ impl Index {
         {
             self.credential_tombstones.insert((expiry_ms, key.clone()));
         }
+
         Ok(true)
     }
 
@@ -180,6 +178,7 @@ impl Index {
             self.record_bytes.resize(user, 0, bytes);
         }
         self.webhook_sources.extend(record.webhook().map(|_| key.clone()));
+
         match record.state {
             RecordState::Live => self.add_live_record(key, record),
             RecordState::Sealed => {
@@ -236,6 +235,7 @@ impl Index {
                 let expiry_ms = self.effective_expiry(api_key.user, api_key.expires_ms);
                 self.expirations.extend(expiry_ms.map(|expiry_ms| (expiry_ms, key.clone())));
             }
+
             Value::Queue(queue) => {
                 self.streams.insert(record.generation, key.clone());
                 if let Some(name) = queue_name(key) {
@@ -251,6 +251,7 @@ impl Index {
                     self.owned_topics.entry(topic.owner).or_default().insert(name);
                 }
             }
+
             Value::Subscription(subscription) => {
                 self.subscriptions_by_generation.insert(record.generation, key.clone());
                 self.add_subscription(key, subscription);
@@ -258,10 +259,12 @@ impl Index {
                     self.starting_subscriptions.insert(key.clone());
                 }
             }
+
             Value::Schedule(schedule) => {
                 self.schedules_by_stream.entry(schedule.stream).or_default().insert(key.clone());
                 self.schedules_by_sender.entry(schedule.sender).or_default().insert(key.clone());
             }
+
             Value::Empty
             | Value::FirstAdmin(_)
             | Value::NamePolicy(_)
@@ -274,11 +277,13 @@ impl Index {
         if let Some((user, bytes)) = memory_charge(record.state, &record.value) {
             self.record_bytes.resize(user, bytes, 0);
         }
+
         self.webhook_sources.remove(key);
         self.sealed_records.remove(key);
         self.temporary_sources.remove(key);
         self.purging_sources.remove(key);
         self.remove_tombstone(key);
+
         if is_stream(key.kind) {
             self.streams.remove(&record.generation);
         }
@@ -286,9 +291,14 @@ impl Index {
             self.subscriptions_by_generation.remove(&record.generation);
             self.remove_subscription(key, subscription);
         }
-        if record.state != RecordState::Live {
-            return;
+
+        if record.state == RecordState::Live {
+            self.remove_live_record(key, record);
         }
+    }
+
+    /// Removes a live record from the indexes for its kind.
+    fn remove_live_record(&mut self, key: &RecordKey, record: &Record) {
         match &record.value {
             Value::User(user) => {
                 self.users.remove(&user.id);
@@ -304,6 +314,7 @@ impl Index {
                 self.expirations.remove(&(api_key.expires_ms.unwrap_or(0), key.clone()));
                 self.expirations.remove(&(0, key.clone()));
             }
+
             Value::Queue(queue) => {
                 if let Some(name) = queue_name(key) {
                     remove_from_set(&mut self.owned_queues, &queue.owner, &name);
@@ -315,10 +326,12 @@ impl Index {
                     remove_from_set(&mut self.owned_topics, &topic.owner, &name);
                 }
             }
+
             Value::Schedule(schedule) => {
                 remove_from_set(&mut self.schedules_by_stream, &schedule.stream, key);
                 remove_from_set(&mut self.schedules_by_sender, &schedule.sender, key);
             }
+
             Value::Empty
             | Value::FirstAdmin(_)
             | Value::NamePolicy(_)
@@ -362,9 +375,11 @@ impl Index {
             };
             keys.extend(dependents.into_iter().flatten().cloned());
         }
+
         if key.kind == Kind::Subscription {
             keys.insert(key.clone());
         }
+
         for key in keys {
             self.update_orphan_status(key);
         }
@@ -435,6 +450,19 @@ fn remove_from_set<K: Ord, T: Ord>(index: &mut BTreeMap<K, BTreeSet<T>>, key: &K
             index.remove(key);
         }
     }
+}
+
+/// Returns the generation whose data must be deleted when `new` replaces the record of a stream.
+fn deleted_generation(old: Option<&Record>, new: &Record) -> Option<Generation> {
+    let is_free = new.state == RecordState::Free;
+    let Some(old) = old else {
+        // The previous record may have been lost to corruption on this node. Its data may still
+        // exist, so schedule it for deletion.
+        return is_free.then_some(new.generation);
+    };
+
+    let still_exists = !is_free && new.generation == old.generation;
+    (old.state != RecordState::Free && !still_exists).then_some(old.generation)
 }
 
 /// Returns whether records of this kind have message data, which is stored under their generation.

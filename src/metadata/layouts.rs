@@ -237,6 +237,7 @@ impl Layouts {
     pub fn activate(&self, record: &Record) {
         let Some(layout) = layout_of(record) else { return };
         let copied_count = |layout: &Layout| layout.change.as_ref().map_or(0, |it| it.copied.len());
+
         self.current.send_if_modified(|current| {
             let installed = &current.active.layout;
             if installed.version == layout.version && copied_count(installed) < copied_count(layout)
@@ -246,9 +247,11 @@ impl Layouts {
                     Arc::new(ActiveLayout { layout: layout.clone(), ..(*current.active).clone() });
                 return true;
             }
+
             if installed.version >= layout.version {
                 return false;
             }
+
             let progress = *self.progress();
             let next =
                 build_active_layout(self.node, layout.clone(), self.is_initial_member, progress);
@@ -257,6 +260,7 @@ impl Layouts {
                 is_voter = next.voting_view == next.id,
                 "activated a new cluster layout"
             );
+
             let mut old_guards = self.old_guards.lock().unwrap_or_else(fail_if_poisoned);
             old_guards.push(Arc::downgrade(&current.guard));
             self.record_transition();
@@ -273,6 +277,7 @@ impl Layouts {
                 .layout
                 .member(self.node)
                 .is_some_and(|it| it.rejoining_since == rejoin_version);
+
             if is_match {
                 current.active = Arc::new(ActiveLayout {
                     is_rejoin_cleanup_done: true,
@@ -292,6 +297,7 @@ impl Layouts {
                 .change
                 .as_ref()
                 .is_some_and(|it| it.start_version == start_version);
+
             if is_match {
                 current.active = Arc::new(ActiveLayout {
                     is_change_cleanup_done: true,
@@ -323,15 +329,19 @@ fn build_active_layout(
         Some(member) => member.since <= progress.copied_version,
         None => layout.is_joining(node),
     };
+
     let id = layout.id();
     let placement = Arc::new(Placement::new(&layout));
+
     let is_change_cleanup_done =
         layout.change.as_ref().is_none_or(|change| progress.change_cleanup == change.start_version);
     let rejoin_version = layout.member(node).map_or(0, |member| member.rejoining_since);
     let is_rejoin_cleanup_done = rejoin_version == 0 || progress.rejoin_cleanup == rejoin_version;
+
     let mut peers = layout.participants();
     peers.remove(&node);
     let voting_view = if is_voter { id } else { ViewId::NONE };
+
     ActiveLayout {
         layout,
         id,

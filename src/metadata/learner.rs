@@ -120,11 +120,13 @@ impl Learner {
             // Another call may still be writing these versions, and the barrier waits for it.
             return Ok((Vec::new(), self.store.barrier()));
         }
+
         let ops: Vec<RowOp> = changes.iter().map(|(key, record)| put(key, record)).collect();
         let bytes = ops.iter().map(RowOp::bytes).sum();
         let overloaded = |_| ChangeError::NotStored("too many writes are waiting for the disk");
         let admission = self.store.admit(WriteClass::Reserve, bytes).map_err(overloaded)?;
         let ticket = self.store.submit(admission, ops);
+
         let versions: Vec<_> =
             changes.into_iter().map(|(key, record)| (key.clone(), record.version)).collect();
         in_flight.extend(versions.iter().cloned());

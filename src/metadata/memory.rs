@@ -27,32 +27,39 @@ pub fn memory_charge(state: RecordState, value: &Value) -> Option<(UserId, usize
         | Value::Layout(_) => {
             return None;
         }
-        Value::Subscription(it) => {
-            let bytes = it.filter.subscription_bytes() + webhook_bytes(it.webhook.as_deref());
-            return Some((it.owner, bytes + text_bytes(it.config.filter_policy.as_ref())));
+
+        Value::Subscription(subscription) => {
+            let bytes = subscription.filter.subscription_bytes()
+                + webhook_bytes(subscription.webhook.as_deref())
+                + text_bytes(subscription.config.filter_policy.as_ref());
+            return Some((subscription.owner, bytes));
         }
-        Value::User(it) => {
-            (it.id, it.pattern_grants.values().map(BTreeMap::len).sum::<usize>() * GRANT_BYTES)
+
+        Value::User(user) => {
+            let grants: usize = user.pattern_grants.values().map(BTreeMap::len).sum();
+            (user.id, grants * GRANT_BYTES)
         }
-        Value::Session(it) => (it.user, 0),
-        Value::ApiKey(it) => {
-            let patterns = it.names.as_ref().map_or(0, |it| it.queues.len() + it.topics.len());
-            (it.user, patterns * GRANT_BYTES)
+        Value::Session(session) => (session.user, 0),
+        Value::ApiKey(key) => {
+            let patterns = key.names.as_ref().map_or(0, |it| it.queues.len() + it.topics.len());
+            (key.user, patterns * GRANT_BYTES)
         }
-        Value::Queue(it) => {
-            let bytes = tag_bytes(&it.tags)
-                + it.grants.len() * GRANT_BYTES
-                + webhook_bytes(it.webhook.as_deref())
-                + text_bytes(it.config.policy.as_ref())
-                + text_bytes(it.config.redrive_allow_policy.as_ref());
-            (it.owner, bytes)
+
+        Value::Queue(queue) => {
+            let bytes = tag_bytes(&queue.tags)
+                + queue.grants.len() * GRANT_BYTES
+                + webhook_bytes(queue.webhook.as_deref())
+                + text_bytes(queue.config.policy.as_ref())
+                + text_bytes(queue.config.redrive_allow_policy.as_ref());
+            (queue.owner, bytes)
         }
-        Value::Topic(it) => {
-            let name_bytes = text_bytes(it.config.display_name.as_ref());
-            (it.owner, tag_bytes(&it.tags) + it.grants.len() * GRANT_BYTES + name_bytes)
+        Value::Topic(topic) => {
+            let name_bytes = text_bytes(topic.config.display_name.as_ref());
+            (topic.owner, tag_bytes(&topic.tags) + topic.grants.len() * GRANT_BYTES + name_bytes)
         }
-        Value::Schedule(it) => (it.sender, it.message.len()),
+        Value::Schedule(schedule) => (schedule.sender, schedule.message.len()),
     };
+
     Some((user, RECORD_BYTES + bytes))
 }
 

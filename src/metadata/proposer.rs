@@ -102,10 +102,12 @@ impl Proposal<'_> {
         floor: u64,
         was_proposed: bool,
     ) -> Result<Arc<Record>, Outcome> {
-        let next = match self.is_create {
-            true => plan_create(latest_vote.as_ref(), self.record, floor),
-            false => plan_update(latest_vote.as_ref(), self.record),
+        let next = if self.is_create {
+            plan_create(latest_vote.as_ref(), self.record, floor)
+        } else {
+            plan_update(latest_vote.as_ref(), self.record)
         };
+
         match next {
             ProposerAction::ProposeOwn => Ok(Arc::clone(self.record)),
             ProposerAction::ProposeExisting(record) => Ok(record),
@@ -304,6 +306,7 @@ impl AcceptorClient {
     ) -> RoundResult<(Option<Accepted>, u64)> {
         let request = Request::Prepare(view.id(), key.clone(), ballot);
         let mut responses = self.call_acceptors(view, &request);
+
         let mut voters = BTreeSet::new();
         let mut votes = Vec::new();
         let mut is_preempted = false;
@@ -324,10 +327,12 @@ impl AcceptorClient {
                 }
                 _ => {}
             }
+
             if has_quorum(view, &voters) {
                 return RoundResult::Done((latest(votes), floor));
             }
         }
+
         if is_preempted { RoundResult::Preempted } else { RoundResult::NoQuorum }
     }
 
@@ -376,6 +381,7 @@ impl AcceptorClient {
     /// Returns [`ChangeError::NoQuorum`] if no majority responds.
     pub(super) async fn confirm(self: &Arc<Self>, key: &RecordKey) -> Result<(), ChangeError> {
         metrics::counter!("tertulia_metadata_quorum_reads_total").increment(1);
+
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         let mut backoff = BACKOFF;
         loop {
@@ -388,11 +394,13 @@ impl AcceptorClient {
                     (Err(ChangeError::NoQuorum), is_layout_changing)
                 }
             };
+
             // Acceptors do not vote in earlier views, so retry with the new acceptors after a
             // layout change.
             if result.is_err() && version != self.layout_version() {
                 continue;
             }
+
             if !is_layout_changing || Instant::now() >= deadline {
                 return result;
             }
@@ -419,6 +427,7 @@ impl AcceptorClient {
                 && (record.version < floor || !rule_on(Rule::UnknownIsNotDeleted))
         };
         let Some(record) = local.filter(is_collected) else { return Ok(()) };
+
         // Use the same value that `Registers::change` gives a freed record.
         let value = if is_single_use(key.kind) { record.value.clone() } else { Value::Empty };
         let free = Record {
@@ -437,6 +446,7 @@ impl AcceptorClient {
         view: &View,
     ) -> Result<QuorumRead, NoMajority> {
         let mut responses = self.call_acceptors(view, &Request::Read(view.id(), key.clone()));
+
         let mut voters = BTreeSet::new();
         let mut in_other_view = BTreeSet::new();
         let mut read = QuorumRead::default();
@@ -450,10 +460,12 @@ impl AcceptorClient {
                 Some(Response::ViewMismatch) => _ = in_other_view.insert(node),
                 _ => {}
             }
+
             if is_quorum(view, &voters) {
                 return Ok(read);
             }
         }
+
         // Only members and joining nodes receive new layouts, so waiting would help no other node.
         Err(NoMajority {
             is_layout_changing: self.deps.layouts.is_voter()
@@ -476,11 +488,13 @@ impl AcceptorClient {
         if newest.record.version <= self.deps.catalog.get(key).map_or(0, |record| record.version) {
             return Ok(());
         }
+
         let matching = votes.iter().filter(|(_, accepted)| accepted == newest);
         let accept_view = self.accept_view(view, &newest.record);
         if is_quorum(&accept_view, &matching.map(|(node, _)| *node).collect()) {
             return self.learn(vec![(key.clone(), Arc::clone(&newest.record))]).await;
         }
+
         // Only some acceptors have accepted the record, so it may or may not be decided. Complete
         // it now.
         match self.complete_pending_change(key).await? {

@@ -54,15 +54,59 @@ pub fn recover_as_single_node(
     scan: impl Scan,
     layout: &Layout,
 ) -> Result<(Vec<RowOp>, Vec<String>), RegistersOpenError> {
+    let mut registers = read_registers(&scan)?;
+    let floor = next_floor(&scan, &registers)?;
+    let ballot = floor.ballot;
+
+    // The layout's register is needed even if both of its rows are lost, so create it.
+    let register = registers.entry(rows::row_key(&RecordKey::layout())).or_default();
+    rows::read_layout(&scan).ok().flatten().into_iter().for_each(|record| register.merge(record));
+
+    let mut ops = vec![version_floor::put(&floor)];
+    let mut lost = BTreeSet::new();
+    for (row_key, register) in registers {
+        // The key of a corrupt row may be corrupt too. Such a row is deleted.
+        let key = rows::record_key(&row_key).ok();
+        let record = match (key.as_ref().map(|key| key.kind), register.record) {
+            (Some(Kind::Layout), record) => Some(layout_record(record, layout)),
+            (None | Some(Kind::Session), _) => None,
+            (Some(_), record) => record.map(bump_version),
+        };
+
+        if record.is_none()
+            && register.is_corrupt
+            && let Some(key) = key.as_ref().filter(|key| key.kind != Kind::Session)
+        {
+            lost.insert(display_name(key));
+        }
+
+        let Some((key, record)) = key.zip(record.map(Arc::new)) else {
+            let delete = |table| RowOp::Delete { table, key: row_key.clone().into() };
+            ops.extend([Table::Records, Table::Acceptors].map(delete));
+            continue;
+        };
+
+        ops.push(rows::put(&key, &record));
+        let accepted = Some(Accepted { ballot, record });
+        ops.push(super::acceptor::put(row_key, &Acceptor { promised: ballot, accepted }));
+    }
+
+    Ok((ops, lost.into_iter().collect()))
+}
+
+/// Reads the decided record and the vote of every register, by row key.
+fn read_registers(scan: &impl Scan) -> Result<BTreeMap<Vec<u8>, StoredRegister>, ReadError> {
     let mut registers: BTreeMap<Vec<u8>, StoredRegister> = BTreeMap::new();
-    for_each_row(&scan, Table::Records, |key, row| {
+
+    for_each_row(scan, Table::Records, |key, row| {
         let register = registers.entry(key.clone()).or_default();
         match row.and_then(|row| rows::decode(rows::record_key(&key).ok()?.kind, &row).ok()) {
             Some(record) => register.merge(record),
             None => register.is_corrupt = true,
         }
     })?;
-    for_each_row(&scan, Table::Acceptors, |key, row| {
+
+    for_each_row(scan, Table::Acceptors, |key, row| {
         let register = registers.entry(key).or_default();
         match row.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok()) {
             Some(state) => {
@@ -73,41 +117,22 @@ pub fn recover_as_single_node(
             None => register.is_corrupt = true,
         }
     })?;
+
+    Ok(registers)
+}
+
+/// Returns the floor after the recovery. Its ballot is above all that this node has promised.
+fn next_floor(
+    scan: &impl Scan,
+    registers: &BTreeMap<Vec<u8>, StoredRegister>,
+) -> Result<Floor, RegistersOpenError> {
     let key = Bound::Included(version_floor::KEY);
     let row = scan(Table::Node, key, key, 1)?.pop();
     let floor = version_floor::read(row.and_then(|(_, row)| row.ok()))?;
-    let counter = registers.values().map(|register| register.promised.counter).max().unwrap_or(0);
-    let counter = counter.max(floor.ballot.counter) + 1;
-    let ballot = Ballot { counter, proposer: 0 };
-    let mut ops =
-        vec![version_floor::put(&Floor { version: floor.version + VERSION_JUMP, ballot })];
-    let mut lost = BTreeSet::new();
-    let register = registers.entry(rows::row_key(&RecordKey::layout())).or_default();
-    rows::read_layout(&scan).ok().flatten().into_iter().for_each(|record| register.merge(record));
-    for (row_key, register) in registers {
-        // The key of a corrupt row may be corrupt too.
-        let key = rows::record_key(&row_key).ok();
-        let record = match (key.as_ref().map(|key| key.kind), register.record) {
-            (Some(Kind::Layout), record) => Some(layout_record(record, layout)),
-            (None | Some(Kind::Session), _) => None,
-            (Some(_), record) => record.map(bump_version),
-        };
-        if record.is_none()
-            && register.is_corrupt
-            && let Some(key) = key.as_ref().filter(|key| key.kind != Kind::Session)
-        {
-            lost.insert(display_name(key));
-        }
-        let Some((key, record)) = key.zip(record.map(Arc::new)) else {
-            let delete = |table| RowOp::Delete { table, key: row_key.clone().into() };
-            ops.extend([Table::Records, Table::Acceptors].map(delete));
-            continue;
-        };
-        ops.push(rows::put(&key, &record));
-        let accepted = Some(Accepted { ballot, record });
-        ops.push(super::acceptor::put(row_key, &Acceptor { promised: ballot, accepted }));
-    }
-    Ok((ops, lost.into_iter().collect()))
+
+    let promised = registers.values().map(|register| register.promised.counter).max().unwrap_or(0);
+    let ballot = Ballot { counter: promised.max(floor.ballot.counter) + 1, proposer: 0 };
+    Ok(Floor { version: floor.version + VERSION_JUMP, ballot })
 }
 
 /// Returns whether a record from another node's store is newer than the local one. It must have a
@@ -160,14 +185,18 @@ fn display_name(RecordKey { kind, name }: &RecordKey) -> String {
 /// # Errors
 /// Returns [`RegistersOpenError`] if the tables cannot be read.
 pub fn latest_layout(scan: impl Scan) -> Result<Option<Layout>, RegistersOpenError> {
-    let key = rows::row_key(&RecordKey::layout());
     let mut register = StoredRegister::default();
-    let bound = Bound::Included(&key[..]);
     rows::read_layout(&scan).ok().flatten().into_iter().for_each(|record| register.merge(record));
-    let state = scan(Table::Acceptors, bound, bound, 1)?.pop().and_then(|(_, row)| row.ok());
-    let state = state.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok());
-    let accepted = state.and_then(|state| state.accepted);
+
+    let key = rows::row_key(&RecordKey::layout());
+    let bound = Bound::Included(&key[..]);
+    let accepted = scan(Table::Acceptors, bound, bound, 1)?
+        .pop()
+        .and_then(|(_, row)| row.ok())
+        .and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok())
+        .and_then(|state| state.accepted);
     accepted.into_iter().for_each(|it| register.merge(Arc::unwrap_or_clone(it.record)));
+
     Ok(register.record.and_then(|record| match record.value {
         Value::Layout(layout) => Some(layout),
         _ => None,
@@ -197,12 +226,14 @@ impl Catalog {
                 is_partial = true;
                 return;
             };
+
             let known_version = self.get(&key).map_or(0, |record| record.version);
             if let Some(accepted) = state.accepted.filter(|it| it.record.version > known_version) {
                 restored.push(rows::put(&key, &accepted.record));
                 self.publish(&key, accepted.record);
             }
         })?;
+
         self.is_partial.store(is_partial, Ordering::Relaxed);
         Ok(restored)
     }
@@ -227,6 +258,7 @@ impl Catalog {
             row_keys.insert(rows::row_key(&RecordKey::layout()));
             for_each_row(&scan, Table::Records, |row_key, _| _ = row_keys.insert(row_key))?;
         }
+
         let mut counter = 0;
         for_each_row(&scan, Table::Acceptors, |row_key, row| {
             match row.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok()) {
@@ -237,6 +269,7 @@ impl Catalog {
                 None => _ = row_keys.insert(row_key),
             }
         })?;
+
         let ballot = Ballot { counter: counter + 1, proposer: 0 };
         let vote = |row_key: Vec<u8>| {
             let key = rows::record_key(&row_key).ok()?;

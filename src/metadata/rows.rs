@@ -43,6 +43,7 @@ pub(super) fn row_key(key: &RecordKey) -> Vec<u8> {
 pub(super) fn record_key(row_key: &[u8]) -> Result<RecordKey, RegistersOpenError> {
     let (byte, name) =
         row_key.split_first().ok_or(RegistersOpenError::UnknownKind { byte: None })?;
+
     let kinds = [
         Kind::User,
         Kind::Session,
@@ -56,8 +57,10 @@ pub(super) fn record_key(row_key: &[u8]) -> Result<RecordKey, RegistersOpenError
         Kind::Schedule,
         Kind::NamePolicy,
     ];
-    let kind = kinds.into_iter().find(|kind| kind_byte(*kind) == *byte);
-    let kind = kind.ok_or(RegistersOpenError::UnknownKind { byte: Some(*byte) })?;
+    let kind = kinds
+        .into_iter()
+        .find(|kind| kind_byte(*kind) == *byte)
+        .ok_or(RegistersOpenError::UnknownKind { byte: Some(*byte) })?;
     Ok(RecordKey::new(kind, name))
 }
 

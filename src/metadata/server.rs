@@ -99,6 +99,7 @@ impl AcceptorClient {
             return Response::Rejected;
         }
         self.ballot_counter.fetch_max(ballot.counter, Ordering::SeqCst);
+
         // A promise may use the disk reserve: it is small, and a deletion needs one even on a full
         // disk [DiskSpaceIsReservedFirst].
         let result =

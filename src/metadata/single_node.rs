@@ -38,6 +38,7 @@ impl AcceptorClient {
             if view.replicas() != [self_id] || !is_acceptor {
                 return None;
             }
+
             let submitted = self.submit_locally(key, proposal);
             let PendingResponse { response: (record, is_newer), ticket } = match submitted {
                 Ok(pending) => pending,
@@ -50,16 +51,19 @@ impl AcceptorClient {
                     return Some(Err(ChangeError::NotStored(reason)));
                 }
             };
+
             let client = Arc::clone(self);
-            let learned = (key.clone(), Arc::clone(&record));
+            let key = key.clone();
+            let learned = Arc::clone(&record);
             let commit = async move {
                 ticket.await.ok()?;
-                client.acceptors.mark_durable(&learned.0);
-                let change = is_newer.then(|| (learned.0.clone(), learned.1.version));
-                client.learner.publish(vec![learned], change.into_iter().collect());
+                client.acceptors.mark_durable(&key);
+                let change = is_newer.then(|| (key.clone(), learned.version));
+                client.learner.publish(vec![(key, learned)], change.into_iter().collect());
                 drop(guard);
                 Some(())
             };
+
             let is_durable = self.run_detached(commit).await.flatten().is_some();
             let outcome = is_durable.then(|| to_outcome(proposal, record, false));
             return Some(outcome.ok_or(ChangeError::Unknown));
@@ -77,19 +81,23 @@ impl AcceptorClient {
         let current = self.deps.catalog.get(key);
         let class = write_class(current.as_deref(), proposal.record);
         let floor = self.floor.get().version;
+
         self.learner.decide(key, |latest_version| {
             let pending = self.acceptors.submit(key, class, |acceptor| {
                 let accepted = acceptor.prepare(ballot).map_err(SubmitError::Preempted)?;
+
                 let floor = if accepted.is_none() { floor } else { 0 };
                 let record =
                     proposal.choose_record(accepted, floor, false).map_err(SubmitError::Decided)?;
                 acceptor.accept(ballot, Arc::clone(&record)).map_err(SubmitError::Preempted)?;
+
                 let is_newer = record.version > latest_version;
                 let row = is_newer.then(|| put(key, &record));
                 Ok(((record, is_newer), row))
             });
             let pending = pending.map_err(SubmitError::Unavailable)??;
-            Ok((pending.response.0.version, pending))
+            let (record, _) = &pending.response;
+            Ok((record.version, pending))
         })
     }
 }

@@ -83,12 +83,14 @@ impl Registers {
     pub async fn collect_tombstones(&self, cursor: &mut TombstoneGcCursor) -> usize {
         cursor.rounds += 1;
         cursor.is_blocked = false;
+
         let tombstones =
             self.catalog().list_tombstones(cursor.after.as_ref(), CREDENTIAL_GC_BATCH_MAX);
         cursor.after = tombstones
             .last()
             .filter(|_| tombstones.len() == CREDENTIAL_GC_BATCH_MAX)
             .map(|(key, _)| key.clone());
+
         let is_full_round = cursor.rounds.is_multiple_of(FULL_ROUND_INTERVAL);
         let take_retry = |tombstone: &KeyVersion| self.client.gc_retries.lock().remove(tombstone);
         let is_due = |tombstone: &KeyVersion| {
@@ -98,6 +100,7 @@ impl Registers {
         if tombstones.is_empty() {
             return 0;
         }
+
         let collected = self.client.collect_on_all_members(tombstones).await;
         cursor.is_blocked = collected.is_none();
         let collected = collected.unwrap_or(0);
@@ -154,10 +157,13 @@ pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey)
             let first = Bound::Included(&first[..]);
             let last = Bound::Included(&last[..]);
             let rows = store.keys(Table::Streams, first, last, 1);
-            // The scan may also return an adjacent corrupt row, which belongs to another stream.
+
+            // The scan may also return an adjacent corrupt row, which belongs to another stream, so
+            // check the key.
             let is_in_stream = |(key, _): &ScannedKey| key.starts_with(&record.generation.0);
             rows.is_ok_and(|rows| !rows.iter().any(is_in_stream))
         }
+
         // A node that still knows the topic would recreate its subscription set, so the topic must
         // be gone first.
         Kind::SubscriptionSet => {
@@ -183,24 +189,10 @@ impl AcceptorClient {
         if !peers.iter().all(|node| self.is_up(*node)) {
             return None;
         }
+
         let members: Vec<NodeId> = peers.into_iter().chain([self.deps.node]).collect();
-        let request = Request::CheckFree(tombstones.clone());
-        let mut responses = self.call_all(&members, &request, REGISTER_CALL_TIMEOUT);
-        let mut response_count = 0;
-        let mut statuses = vec![FreeStatus::Free; tombstones.len()];
-        while let Some((_, response)) = responses.recv().await {
-            let Some(Response::FreeStatus(reported)) = response else { return None };
-            if reported.len() != statuses.len() {
-                return None;
-            }
-            response_count += 1;
-            for (status, reported) in statuses.iter_mut().zip(reported) {
-                *status = (*status).max(reported);
-            }
-        }
-        if response_count < members.len() {
-            return None;
-        }
+        let statuses = self.check_free(&members, &tombstones).await?;
+
         let missed = tombstones
             .iter()
             .zip(&statuses)
@@ -210,20 +202,51 @@ impl AcceptorClient {
             // round can then garbage-collect it.
             let _ = self.complete_pending_change(key).await;
         }
+
         let mut statuses = statuses.into_iter();
         tombstones.retain(|_| statuses.next() == Some(FreeStatus::Free));
         if tombstones.is_empty() {
             return Some(0);
         }
+
         let mut local_count = 0;
         let mut responses =
             self.call_all(&members, &Request::Collect(tombstones), REGISTER_CALL_TIMEOUT);
         while let Some((node, response)) = responses.recv().await {
-            if let (true, Some(Response::Collected(count))) = (node == self.deps.node, response) {
+            if node == self.deps.node
+                && let Some(Response::Collected(count)) = response
+            {
                 local_count = count;
             }
         }
         Some(local_count)
+    }
+
+    /// Returns the worst status that any of the `members` reports for each tombstone, or `None` if
+    /// one of them does not respond.
+    async fn check_free(
+        self: &Arc<Self>,
+        members: &[NodeId],
+        tombstones: &[KeyVersion],
+    ) -> Option<Vec<FreeStatus>> {
+        let request = Request::CheckFree(tombstones.to_vec());
+        let mut responses = self.call_all(members, &request, REGISTER_CALL_TIMEOUT);
+
+        let mut response_count = 0;
+        let mut statuses = vec![FreeStatus::Free; tombstones.len()];
+        while let Some((_, response)) = responses.recv().await {
+            let Some(Response::FreeStatus(reported)) = response else { return None };
+            if reported.len() != statuses.len() {
+                return None;
+            }
+
+            response_count += 1;
+            for (status, reported) in statuses.iter_mut().zip(reported) {
+                *status = (*status).max(reported);
+            }
+        }
+
+        (response_count >= members.len()).then_some(statuses)
     }
 
     /// Returns whether garbage collection is paused. It pauses during a layout change, because a
@@ -245,34 +268,42 @@ impl AcceptorClient {
 
     async fn free_status(&self, key: &RecordKey, version: u64) -> FreeStatus {
         if self.deps.catalog.get(key).is_none() {
-            // This node may not have seen the record yet, in which case an old version may still
-            // arrive.
-            if self.floor.get().version < version {
-                return FreeStatus::NotFree;
-            }
-            if !self.view_of(key).replicas().contains(&self.deps.node) {
-                return FreeStatus::Free;
-            }
-            // If the record's row was corrupt, the acceptor may have missed the deletion.
-            let is_tombstone = |vote: &Accepted| {
-                (vote.record.state, vote.record.version) == (RecordState::Free, version)
-            };
-            return match self.acceptors.read(key).await.map(|state| state.accepted) {
-                Ok(vote) if vote.as_ref().is_none_or(is_tombstone) => FreeStatus::Free,
-                Ok(_) => FreeStatus::AcceptorBehind,
-                Err(_) => FreeStatus::NotFree,
-            };
+            return self.free_status_without_record(key, version).await;
         }
         if !self.deps.catalog.is_free_at(key, version)
             || !is_data_deleted(&self.deps.store, &self.deps.catalog, key)
         {
             return FreeStatus::NotFree;
         }
+
         if !self.view_of(key).replicas().contains(&self.deps.node) {
             return FreeStatus::Free;
         }
         match self.acceptors.read(key).await.map(|state| state.accepted) {
             Ok(Some(vote)) if vote.record.version == version => FreeStatus::Free,
+            Ok(_) => FreeStatus::AcceptorBehind,
+            Err(_) => FreeStatus::NotFree,
+        }
+    }
+
+    /// Returns the status of a tombstone whose key is not in this node's catalog.
+    async fn free_status_without_record(&self, key: &RecordKey, version: u64) -> FreeStatus {
+        // This node may not have seen the record yet, in which case an old version may still
+        // arrive. Only the floor can rule that out.
+        if self.floor.get().version < version {
+            return FreeStatus::NotFree;
+        }
+        if !self.view_of(key).replicas().contains(&self.deps.node) {
+            return FreeStatus::Free;
+        }
+
+        // If the record's row was corrupt, the acceptor may have missed the deletion, so check its
+        // vote.
+        let is_tombstone = |vote: &Accepted| {
+            (vote.record.state, vote.record.version) == (RecordState::Free, version)
+        };
+        match self.acceptors.read(key).await.map(|state| state.accepted) {
+            Ok(vote) if vote.as_ref().is_none_or(is_tombstone) => FreeStatus::Free,
             Ok(_) => FreeStatus::AcceptorBehind,
             Err(_) => FreeStatus::NotFree,
         }
@@ -287,6 +318,7 @@ impl AcceptorClient {
         if self.is_gc_paused() {
             return Some(0);
         }
+
         let client = Arc::clone(self);
         let removal = async move {
             let remove = |tombstones| client.acceptors.remove(tombstones);
@@ -296,6 +328,7 @@ impl AcceptorClient {
             removed
                 .iter()
                 .for_each(|(key, version)| client.deps.catalog.remove_tombstone(key, *version));
+
             let needs_retry =
                 |(key, version): &KeyVersion| client.deps.catalog.is_free_at(key, *version);
             let mut retries = client.gc_retries.lock();
@@ -327,8 +360,10 @@ impl AcceptorClient {
                 && self.deps.catalog.get(key).is_none()
                 && self.has_surviving_quorum(key)
         };
+
         let (suspect, trusted): (Vec<_>, Vec<_>) =
             records.into_iter().partition(may_have_been_collected);
+
         // Confirm the records that are not tombstones. Each may have been deleted since, and this
         // node may have garbage-collected its tombstone already.
         let live = suspect.into_iter().filter(|(_, record)| record.state != RecordState::Free);
@@ -340,6 +375,7 @@ impl AcceptorClient {
             .buffer_unordered(CONFIRM_CONCURRENCY)
             .try_collect::<()>()
             .await?;
+
         if trusted.is_empty() { Ok(()) } else { self.learn(trusted).await }
     }
 }

@@ -24,18 +24,21 @@ impl Registers {
         let is_included = |key: &RecordKey| {
             kinds.contains(&key.kind) && client.view_of(key).replicas().contains(&client.deps.node)
         };
+
         let mut records = Vec::new();
         let mut after = None::<RecordKey>;
         loop {
             let page = client.acceptors.page(after.as_ref(), is_included, is_included).await;
             let (states, next) =
                 page.map_err(|Unavailable(reason)| ChangeError::NotStored(reason))?;
+
             for (key, state) in states {
                 let known = self.catalog().get(&key).map_or(0, |record| record.version);
                 if let Some(vote) = state.accepted.filter(|vote| vote.record.version > known) {
                     records.push((key, vote.record));
                 }
             }
+
             if next.is_none() {
                 return Ok(records);
             }

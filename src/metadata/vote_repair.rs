@@ -48,6 +48,7 @@ impl AcceptorClient {
         if !view.contains(self_id) {
             return None;
         }
+
         let ballot = Ballot { counter: self.next_ballot_counter(), proposer: self_id.0 };
         let latest = if view.replicas() == [self_id] {
             // A single acceptor decides and learns a record in one commit, so the catalog has the
@@ -62,6 +63,7 @@ impl AcceptorClient {
             let RoundResult::Done((latest, _)) = round else { return None };
             latest.map(|accepted| accepted.record)
         };
+
         if self.view_of(key).id() != view.id() {
             return None;
         }
