@@ -82,6 +82,7 @@ impl Filter {
         if let Some(pattern) = &self.routing_key {
             check_pattern(pattern)?;
         }
+
         if self.attributes.len() > ATTRIBUTES_MAX {
             return Err(FilterError::TooManyAttributes);
         }
@@ -104,6 +105,7 @@ fn check_pattern(pattern: &str) -> Result<(), FilterError> {
     if pattern.split('.').count() > PATTERN_SEGMENTS_MAX {
         return Err(FilterError::TooManySegments);
     }
+
     for segment in pattern.split('.') {
         if segment.is_empty() {
             return Err(FilterError::EmptySegment);
@@ -172,29 +174,34 @@ impl Matcher {
             attribute_count: filter.attributes.len(),
             ..CompiledFilter::default()
         };
+
         let mut segments: Vec<&str> =
             filter.routing_key.as_deref().unwrap_or("#").split('.').collect();
         segments.dedup_by(|next, segment| (*next, *segment) == ("#", "#"));
         if segments.len() <= PATTERN_SEGMENTS_MAX {
-            compiled.end = 1 << segments.len();
-            for (position, segment) in segments.into_iter().enumerate() {
-                *match segment {
-                    "*" => &mut compiled.stars,
-                    "#" => &mut compiled.hashes,
-                    _ => self
-                        .segments
-                        .entry(segment.to_owned())
-                        .or_default()
-                        .entry(index)
-                        .or_default(),
-                } |= 1 << position;
-            }
+            self.add_pattern(&mut compiled, index, &segments);
         }
+
         for (key, value) in &filter.attributes {
             let values = self.attributes.entry(key.clone()).or_default();
             values.entry(value.clone()).or_default().push(index);
         }
+
         self.filters.push(compiled);
+    }
+
+    /// Records the position of each segment of the filter at `index`.
+    fn add_pattern(&mut self, compiled: &mut CompiledFilter, index: usize, segments: &[&str]) {
+        compiled.end = 1 << segments.len();
+
+        for (position, &segment) in segments.iter().enumerate() {
+            let positions = match segment {
+                "*" => &mut compiled.stars,
+                "#" => &mut compiled.hashes,
+                _ => self.segments.entry(segment.to_owned()).or_default().entry(index).or_default(),
+            };
+            *positions |= 1 << position;
+        }
     }
 
     /// Returns the indexes of the filters that a message matches, in the order given to

@@ -74,12 +74,18 @@ impl DeliveryRules {
         if self.backoff_min_ms == 0 || failures == 0 {
             return 0;
         }
+
         let doublings = (failures - 1).min(40);
         let backoff_ms =
             self.backoff_min_ms.saturating_mul(1 << doublings).min(self.backoff_max_ms);
+
         let (hlc, _) = attempt.position;
-        let seed = hlc.wall_ms.wrapping_mul(31).wrapping_add(u64::from(hlc.logical));
-        let seed = seed.wrapping_add(attempt.counter).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let seed = hlc
+            .wall_ms
+            .wrapping_mul(31)
+            .wrapping_add(u64::from(hlc.logical))
+            .wrapping_add(attempt.counter)
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15);
         backoff_ms + backoff_ms / 10 * (seed >> 54) / 1_024
     }
 
@@ -297,15 +303,18 @@ impl Attempt {
         if is_outdated || !rule_on(Rule::HandoffPreservesCounts) {
             return self;
         }
+
         let is_same = (self.requester, self.counter) == (other.requester, other.counter);
         let may_know_lease = is_same || other.counter > self.counter;
         let is_delivery = matches!(self.state, LeaseState::Leased { .. }) && !self.is_move;
         let receives = other.receive_count + u32::from(is_delivery && !may_know_lease);
+
         // If `other` has counted the end of this lease, its expiry would count a second time.
         let may_know_end = may_know_lease && !(is_same && other.is_leased(now_ms));
         let own_failure = u32::from(may_know_end && self.is_lease_expired(u64::MAX));
         let failures = other.failures(now_ms).saturating_sub(own_failure);
         let last_failure = other.last_failure(now_ms).filter(|it| it.number == failures);
+
         Self {
             receive_count: self.receive_count.max(receives),
             failure_count: self.failure_count.max(failures),
@@ -381,8 +390,9 @@ impl Attempt {
     pub fn retained_until_ms(&self, retention_ms: u64) -> Option<u64> {
         let changed_at = self.last_change()?;
         // A schedule that predates the last dead-lettering or redrive no longer applies.
-        let delay_ms = self.schedule.and_then(|it| {
-            Some(it.from_ms.checked_sub(changed_at.wall_ms)?.saturating_add(it.delay_ms))
+        let delay_ms = self.schedule.and_then(|schedule| {
+            let since_change_ms = schedule.from_ms.checked_sub(changed_at.wall_ms)?;
+            Some(since_change_ms.saturating_add(schedule.delay_ms))
         });
         Some(changed_at.elapsed_at_ms(retention_ms.saturating_add(delay_ms.unwrap_or(0))))
     }
@@ -427,6 +437,7 @@ pub fn decide_lease(
     let mut failure_count = 0;
     let first_received_ms = last.map_or(0, |last| last.first_received_ms);
     let mut max_rejected = floor;
+
     if let Some(last) = last {
         // A repeated request gets the same vote, because the first response may have been lost.
         if last.requester == requester && last.counter == counter {
@@ -441,14 +452,17 @@ pub fn decide_lease(
                 }
             };
         }
+
         let is_own_lease = last.requester == requester && !rule_on(Rule::NoDuplicateGrants);
         if last.is_leased(now_ms) && !is_own_lease {
             return LeaseVote::AlreadyLeased;
         }
+
         receive_count = last.receive_count;
         failure_count = last.failure_count + u32::from(last.is_lease_expired(now_ms));
         max_rejected = max_rejected.max(last.counter);
     }
+
     if rule_on(Rule::FencingTokensIncrease) && counter <= max_rejected {
         return LeaseVote::LowBallot { max_rejected };
     }
@@ -467,27 +481,11 @@ pub fn decide_settle(
     if matches!(item.action, SettleAction::Pin(_)) {
         return SettleVote::Accepted;
     }
-    let is_ack = matches!(item.action, SettleAction::Ack | SettleAction::Remove);
+
     if is_settled {
-        // A settled message is never granted again, so an ack counts no matter which lease settled
-        // it. The exception is a later lease on this replica, whose holder may be about to receive
-        // the message [AckRequiresCurrentLease]. Any other lease has ended, or never had a majority
-        // [UndeliverableLeasesDoNotBlockAcks].
-        let is_later = |last: &Attempt| {
-            last.counter > item.counter || !rule_on(Rule::UndeliverableLeasesDoNotBlockAcks)
-        };
-        let is_other_lease =
-            |last: &Attempt| last.is_leased(now_ms) && !last.matches(item) && is_later(last);
-        return match item.action {
-            SettleAction::Ack
-                if rule_on(Rule::AckRequiresCurrentLease) && last.is_some_and(is_other_lease) =>
-            {
-                SettleVote::Abstained
-            }
-            _ if is_ack => SettleVote::Accepted,
-            _ => SettleVote::LeaseLost,
-        };
+        return decide_already_settled(last, item, now_ms);
     }
+
     match item.action {
         // A deletion or a link removes a message regardless of leases [RemovalsIgnoreLeases].
         SettleAction::Remove => return SettleVote::Accepted,
@@ -500,23 +498,16 @@ pub fn decide_settle(
         SettleAction::Withdraw => return SettleVote::Accepted,
         _ => {}
     }
+
     let Some(last) = last else {
         // This replica did not take part in the grant. An ack is sufficient evidence
         // [ContextRequiresPayload], but a lease needs the payload [GrantsRequirePayload].
-        return if is_ack || is_pending { SettleVote::Accepted } else { SettleVote::LeaseLost };
+        let is_accepted = is_ack(item.action) || is_pending;
+        return if is_accepted { SettleVote::Accepted } else { SettleVote::LeaseLost };
     };
-    let is_same_lease = last.matches(item);
-    let is_allowed = if is_same_lease {
-        match (last.state, item.action) {
-            (LeaseState::Leased { .. }, _) => true,
-            // A repeated release gets the same vote. Any other action under this lease is too late.
-            (
-                LeaseState::Released { .. } | LeaseState::Dead,
-                SettleAction::Release { .. } | SettleAction::Interrupt | SettleAction::HandBack,
-            )
-            | (LeaseState::Released { .. }, SettleAction::Reschedule { .. }) => true,
-            (LeaseState::Released { .. } | LeaseState::Dead, _) => false,
-        }
+
+    let is_allowed = if last.matches(item) {
+        is_allowed_under_lease(last.state, item.action)
     } else {
         // The action is rejected and not stored if a later lease has started or another lease is
         // active [AckRequiresCurrentLease].
@@ -524,6 +515,47 @@ pub fn decide_settle(
             || last.counter < item.counter && !last.is_leased(now_ms)
     };
     if is_allowed { SettleVote::Accepted } else { SettleVote::LeaseLost }
+}
+
+/// Decides on an action for a message that this replica has already settled.
+fn decide_already_settled(last: Option<&Attempt>, item: &SettleItem, now_ms: u64) -> SettleVote {
+    // A settled message is never granted again, so an ack counts no matter which lease settled
+    // it. The exception is a later lease on this replica, whose holder may be about to receive
+    // the message [AckRequiresCurrentLease]. Any other lease has ended, or never had a majority
+    // [UndeliverableLeasesDoNotBlockAcks].
+    let is_later = |last: &Attempt| {
+        last.counter > item.counter || !rule_on(Rule::UndeliverableLeasesDoNotBlockAcks)
+    };
+    let is_other_lease =
+        |last: &Attempt| last.is_leased(now_ms) && !last.matches(item) && is_later(last);
+
+    match item.action {
+        SettleAction::Ack
+            if rule_on(Rule::AckRequiresCurrentLease) && last.is_some_and(is_other_lease) =>
+        {
+            SettleVote::Abstained
+        }
+        action if is_ack(action) => SettleVote::Accepted,
+        _ => SettleVote::LeaseLost,
+    }
+}
+
+/// Returns whether the holder of a lease that is in `state` may still perform `action`.
+fn is_allowed_under_lease(state: LeaseState, action: SettleAction) -> bool {
+    match (state, action) {
+        (LeaseState::Leased { .. }, _) => true,
+        // A repeated release gets the same vote. Any other action under this lease is too late.
+        (
+            LeaseState::Released { .. } | LeaseState::Dead,
+            SettleAction::Release { .. } | SettleAction::Interrupt | SettleAction::HandBack,
+        )
+        | (LeaseState::Released { .. }, SettleAction::Reschedule { .. }) => true,
+        (LeaseState::Released { .. } | LeaseState::Dead, _) => false,
+    }
+}
+
+fn is_ack(action: SettleAction) -> bool {
+    matches!(action, SettleAction::Ack | SettleAction::Remove)
 }
 
 /// Merges a message's lease state from an old replica (`remote`) into that of a new replica
@@ -573,8 +605,13 @@ fn choose_lease(local: Attempt, remote: Attempt, now_ms: u64) -> Option<Attempt>
         _ if remote.is_leased(now_ms) => (!local.supersedes(&remote)).then_some(remote),
         _ => {
             // The receipt of an expired lease is still valid, unless the lease was released.
-            let order = |it: &Attempt, other| {
-                (it.redrives, it.dead_letter.is_some(), it.counter, it.supersedes(other))
+            let order = |lease: &Attempt, other| {
+                (
+                    lease.redrives,
+                    lease.dead_letter.is_some(),
+                    lease.counter,
+                    lease.supersedes(other),
+                )
             };
             (order(&remote, &local) > order(&local, &remote)).then_some(remote)
         }

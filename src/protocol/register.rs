@@ -90,10 +90,11 @@ impl Acceptor {
     /// sent it. Returns `false` if a newer record was skipped for that reason, in which case this
     /// node cannot determine whether a majority has decided it.
     pub fn join(&mut self, other: &Self) -> bool {
-        let ballot = |it: &Self| it.accepted.as_ref().map(|accepted| accepted.ballot);
+        let ballot = |state: &Self| state.accepted.as_ref().map(|accepted| accepted.ballot);
         let is_newer = ballot(other) > ballot(self);
         let may_accept =
             !rule_on(Rule::AcceptorsHonorPromises) || ballot(other) >= Some(self.promised);
+
         if is_newer && may_accept {
             self.accepted.clone_from(&other.accepted);
         }

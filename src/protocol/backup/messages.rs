@@ -149,9 +149,10 @@ pub fn parse_hex<const N: usize>(field: &str, text: &str) -> Parsed<[u8; N]> {
 
 /// Rejects times, in ms since the Unix epoch, that are after the year 9999.
 pub fn check_times(times: impl IntoIterator<Item = Option<u64>>) -> Parsed<()> {
-    match times.into_iter().flatten().all(|ms| ms <= TIME_MS_MAX) {
-        true => Ok(()),
-        false => Err("a time is after the year 9999; give it in ms since 1970".to_owned()),
+    if times.into_iter().flatten().all(|ms| ms <= TIME_MS_MAX) {
+        Ok(())
+    } else {
+        Err("a time is after the year 9999; give it in ms since 1970".to_owned())
     }
 }
 
@@ -265,12 +266,14 @@ impl From<envelope::Content> for Content {
             subject,
             notification,
         } = content;
+
         let content_type = Some(content_type).filter(|it| it != body.default_content_type());
         let (body, body_base64, is_text) = match body {
             Body::Text(text) if prefers_base64(&text) => (None, Some(STANDARD.encode(text)), true),
             Body::Text(text) => (Some(text), None, false),
             Body::Binary(bytes) => (None, Some(STANDARD.encode(bytes)), false),
         };
+
         Self {
             body,
             body_base64,
@@ -306,11 +309,13 @@ impl Content {
             (None, Some(Ok(bytes))) => Body::Binary(bytes.into()),
             _ => return Err("either body or body_base64 is required, in padded base64".to_owned()),
         };
+
         for (key, type_name) in &self.attribute_types {
             let value = self.attributes.get(key).map_or("", String::as_str);
             check_type(type_name, value).map_err(|error| format!("an attribute {error}"))?;
         }
         check_times([self.scheduled_at_ms])?;
+
         let content = envelope::Content {
             content_type: self.content_type.unwrap_or_else(|| body.default_content_type().into()),
             body,
@@ -329,6 +334,7 @@ impl Content {
             subject: self.subject,
             notification: self.notification.map(Notification::parse).transpose()?.map(Box::new),
         };
+
         if content.priority > PRIORITY_MAX || content.size() > MESSAGE_BYTES_MAX as usize {
             return Err(format!(
                 "a message must have a priority of at most {PRIORITY_MAX}, \

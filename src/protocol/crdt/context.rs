@@ -252,6 +252,7 @@ impl DotSet {
                 }
             }
         }
+
         for id in &other.keyed {
             removed += u64::from(self.keyed.remove(id));
         }
@@ -290,11 +291,13 @@ impl DotSet {
                 result.numbered.insert(*origin, common);
             }
         }
+
         // Add the other set's dots from origins that are retired in this set.
         let covered =
             |(origin, set): &(&Origin, &IntervalSet)| !set.is_all() && self.is_retired(**origin);
         let covered = other.numbered.iter().filter(covered);
         result.numbered.extend(covered.map(|(origin, set)| (*origin, set.clone())));
+
         result.keyed = self.keyed.intersection(&other.keyed).copied().collect();
         result
     }

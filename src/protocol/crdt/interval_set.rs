@@ -54,6 +54,8 @@ impl IntervalSet {
         if first > last {
             return;
         }
+
+        // Absorb an interval that starts at or before the range and touches it.
         let mut first = first;
         let mut last = last;
         if let Some((&f, &l)) = self.intervals.range(..=first).next_back()
@@ -63,6 +65,8 @@ impl IntervalSet {
             last = last.max(l);
             self.intervals.remove(&f);
         }
+
+        // Absorb the following intervals that the range touches.
         while let Some((&f, &l)) = self.intervals.range(first..).next() {
             if f > last.saturating_add(1) {
                 break;
@@ -70,6 +74,7 @@ impl IntervalSet {
             last = last.max(l);
             self.intervals.remove(&f);
         }
+
         self.intervals.insert(first, last);
     }
 
@@ -155,12 +160,14 @@ impl IntervalSet {
         let mut result = Self::new();
         let mut left = self.intervals().peekable();
         let mut right = other.intervals().peekable();
+
         while let (Some(&(f, l)), Some(&(g, m))) = (left.peek(), right.peek()) {
             let first = f.max(g);
             let last = l.min(m);
             if first <= last {
                 result.intervals.insert(first, last);
             }
+
             if l <= m {
                 left.next();
             } else {
@@ -181,6 +188,7 @@ impl IntervalSet {
 
     fn remove_range(&mut self, first: u64, last: u64) -> u64 {
         let mut removed = 0;
+
         // Truncate an interval that starts before the range and extends into it.
         if let Some((&f, &l)) = self.intervals.range(..first).next_back()
             && l >= first
@@ -192,6 +200,9 @@ impl IntervalSet {
                 return removed;
             }
         }
+
+        // Remove the intervals that start inside the range, except for a part that extends beyond
+        // it.
         while let Some((&f, &l)) = self.intervals.range(first..=last).next() {
             self.intervals.remove(&f);
             removed = removed.saturating_add((l.min(last) - f).saturating_add(1));

@@ -258,23 +258,17 @@ impl Bootstrap {
     /// yields to any cluster that has data, more nodes or a member with a lower node id.
     pub fn classify_peers(&self, round: &BootstrapRound) -> DiscoveredPeers {
         let own_layout = InitialLayout::single_node(self.node);
-        let reports: Vec<(&BootstrapReport, &InitialLayout, bool)> = round
-            .values()
-            .filter_map(|response| match response {
-                Ok(report) => match &report.state {
-                    BootstrapState::Active { layout, is_member } => {
-                        Some((report, layout, *is_member))
-                    }
-                    _ => None,
-                },
-                Err(_) => None,
-            })
-            .collect();
+        let reports = round.values().flatten().filter_map(|report| match &report.state {
+            BootstrapState::Active { layout, is_member } => Some((report, layout, *is_member)),
+            _ => None,
+        });
         let (same_cluster, other_clusters): (Vec<_>, Vec<_>) =
-            reports.into_iter().partition(|(_, layout, _)| **layout == own_layout);
+            reports.partition(|(_, layout, _)| **layout == own_layout);
+
         if same_cluster.iter().any(|(report, ..)| report.version > self.version) {
             return DiscoveredPeers::NewerLayout;
         }
+
         let is_preferred =
             |(report, layout, is_member): &(&BootstrapReport, &InitialLayout, bool)| {
                 let has_lower_id = layout.members.first().is_some_and(|first| *first < self.node);
@@ -321,14 +315,37 @@ impl Bootstrap {
                 }
             };
         }
+
         // A replacement node never votes. Otherwise, if all stores were corrupt, the nodes would
         // bootstrap a new, empty cluster [ReplacementsDoNotBootstrap].
         if let Some(replaces) = self.replaces.filter(|_| rule_on(Rule::ReplacementsDoNotBootstrap))
         {
             return BootstrapStep::Wait(vec![Blocker::NoMembers { replaces }]);
         }
+
+        let (layout, mut blockers) = self.collect_seeds(round);
+        if blockers.is_empty() {
+            // A peer that voted for another layout will never vote for this one, so a vote for it
+            // would be wasted.
+            let conflicting = round.iter().filter(|(_, response)| {
+                matches!(response, Ok(BootstrapReport { state: BootstrapState::Voted(vote), .. })
+                    if *vote != layout)
+            });
+            blockers.extend(conflicting.map(|(seed, _)| conflicting_vote(seed)));
+        }
+
+        if blockers.is_empty() {
+            BootstrapStep::Vote(layout)
+        } else {
+            BootstrapStep::Wait(blockers)
+        }
+    }
+
+    /// Returns the layout of this node and the seeds, and the seeds that cannot be part of it.
+    fn collect_seeds(&self, round: &BootstrapRound) -> (InitialLayout, Vec<Blocker>) {
         let mut nodes = BTreeSet::from([self.node]);
         let mut blockers = Vec::new();
+
         for (seed, response) in round {
             match response {
                 Err(reason) => blockers.push(unreachable_seed(seed, reason)),
@@ -344,20 +361,8 @@ impl Bootstrap {
                 Ok(_) => {}
             }
         }
-        let layout = InitialLayout::new(nodes);
-        if blockers.is_empty() {
-            // A peer that voted for another layout will never vote for this one, so a vote for it
-            // would be wasted.
-            let conflicting = round.iter().filter(|(_, response)| {
-                matches!(response, Ok(BootstrapReport { state: BootstrapState::Voted(vote), .. })
-                    if *vote != layout)
-            });
-            blockers.extend(conflicting.map(|(seed, _)| conflicting_vote(seed)));
-        }
-        match blockers.is_empty() {
-            true => BootstrapStep::Vote(layout),
-            false => BootstrapStep::Wait(blockers),
-        }
+
+        (InitialLayout::new(nodes), blockers)
     }
 
     /// Counts the votes and returns the next step for a node that has voted. The node only adopts
@@ -366,6 +371,7 @@ impl Bootstrap {
         if active_layouts(round).any(|(_, active)| *active == layout) {
             return BootstrapStep::Activate { layout, is_member: true };
         }
+
         let mut blockers = Vec::new();
         for (seed, response) in round {
             match response {
@@ -392,6 +398,7 @@ impl Bootstrap {
                 },
             }
         }
+
         let missing = layout.members.iter().find(|node| !self.votes.contains_key(node)).copied();
         match missing {
             None => BootstrapStep::Activate { layout, is_member: true },

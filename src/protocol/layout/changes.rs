@@ -181,11 +181,13 @@ impl Layout {
         is_lost: impl Fn(NodeId) -> bool,
     ) -> Result<Self, InvalidChange> {
         let members = self.members_after(command)?;
+
         let current = self.change.as_ref();
         let will_remain = |node: &NodeId| members.values().any(|member| member.node == *node);
         let was_lost = |node| current.is_some_and(|current| current.lost.contains(&node));
         let leaving = self.member_ids().filter(|node| !will_remain(node));
         let lost: BTreeSet<NodeId> = leaving.filter(|it| was_lost(*it) || is_lost(*it)).collect();
+
         if same_members(self.target_members(), &members)
             && current.is_none_or(|current| current.lost == lost)
         {
@@ -194,43 +196,54 @@ impl Layout {
         if !self.may_merge(command) {
             return Err(InvalidChange::InProgress);
         }
+
         let mut next = Self { version: self.version + 1, change: None, ..self.clone() };
         // A node whose join is canceled may have started copying, and its data will become
         // outdated.
         next.former_members.extend(self.joining_nodes().filter(|node| !will_remain(node)));
+
         if members != self.members {
-            let start_version = next.version;
-            let change = LayoutTransition {
+            next.change = Some(LayoutTransition {
                 command,
                 members,
                 lost,
-                start_version,
+                start_version: next.version,
                 has_shrunk: false,
                 phase: ChangePhase::Copy,
                 copied: BTreeSet::new(),
-            };
-            next.change = Some(change);
-            if let LayoutCommand::Rejoin(node) = command
-                && self.rejoining().is_none()
-            {
-                let is_rejoining =
-                    |member: &&mut LayoutMember| member.node == node && member.is_excluded;
-                next.members
-                    .values_mut()
-                    .filter(is_rejoining)
-                    .for_each(|member| member.rejoining_since = next.version);
-            }
-            let (start_version, has_shrunk) = self.copy_state_after(&next);
-            let restarts = current.is_some_and(|current| current.start_version != start_version);
-            if (has_shrunk || restarts) && !self.may_shrink_share(command) {
-                return Err(InvalidChange::InProgress);
-            }
-            next.change
-                .iter_mut()
-                .for_each(|it| (it.start_version, it.has_shrunk) = (start_version, has_shrunk));
+            });
+            self.start_change(command, &mut next)?;
         }
+
         // The phase completes immediately if no node has anything to copy.
         Ok(next.advance().unwrap_or(next))
+    }
+
+    /// Completes `next`, whose new change carries out `command`: marks a rejoining member, and
+    /// carries over the copy state of the change in progress.
+    fn start_change(&self, command: LayoutCommand, next: &mut Self) -> Result<(), InvalidChange> {
+        if let LayoutCommand::Rejoin(node) = command
+            && self.rejoining().is_none()
+        {
+            let is_rejoining =
+                |member: &&mut LayoutMember| member.node == node && member.is_excluded;
+            next.members
+                .values_mut()
+                .filter(is_rejoining)
+                .for_each(|member| member.rejoining_since = next.version);
+        }
+
+        let (start_version, has_shrunk) = self.copy_state_after(next);
+        let restarts = self.change.as_ref().is_some_and(|it| it.start_version != start_version);
+        if (has_shrunk || restarts) && !self.may_shrink_share(command) {
+            return Err(InvalidChange::InProgress);
+        }
+
+        if let Some(change) = &mut next.change {
+            change.start_version = start_version;
+            change.has_shrunk = has_shrunk;
+        }
+        Ok(())
     }
 
     /// Returns the values of `start_version` and `has_shrunk` for the change in `next`. Nodes
@@ -274,11 +287,13 @@ impl Layout {
         let preempts =
             !is_set_zone(command) && self.change.as_ref().is_some_and(|it| is_set_zone(it.command));
         let base = if preempts { &self.members } else { self.target_members() };
+
         let mut members = base.clone();
         self.apply_command(command, &mut members)?;
         // The target never has a rejoining member, because `rejoining_since` only describes the
         // current members.
         members.values_mut().for_each(|member| member.rejoining_since = 0);
+
         // At least one member must replicate the streams.
         if members.values().all(|member| member.is_excluded) {
             Err(InvalidChange::LastMember)
@@ -296,6 +311,7 @@ impl Layout {
         let since = self.version + 1;
         let current_entry = |node| find_member(&self.members, node);
         let target_entry = find_member(members, command.node());
+
         match command {
             LayoutCommand::Replace { old, new, .. } if old == new => {
                 return Err(InvalidChange::AlreadyMember);
@@ -304,17 +320,9 @@ impl Layout {
             LayoutCommand::Replace { old, new, .. }
                 if self.former_members.contains(&old) && self.is_member(new) => {}
             LayoutCommand::Replace { old, new, zone } => {
-                let (id, member) = current_entry(old).ok_or(InvalidChange::NotMember)?;
-                if members.get(&id).is_none_or(|member| member.node != new) {
-                    self.check_new_member(new)?;
-                    // The new node may already be joining under another placement id.
-                    if let Some((joining_id, _)) = find_member(members, new) {
-                        self.cancel_join(members, joining_id);
-                    }
-                    let weight = target_entry.map_or(member.weight, |(_, member)| member.weight);
-                    members.insert(id, LayoutMember::new(new, since, weight, zone));
-                }
+                self.replace_member(members, old, new, zone)?;
             }
+
             LayoutCommand::Join { .. } if target_entry.is_some() => {}
             LayoutCommand::Join { node, weight, zone } => {
                 // A member that was about to leave stays.
@@ -324,6 +332,7 @@ impl Layout {
                 existing.map_or_else(|| self.check_new_member(node), |_| Ok(()))?;
                 members.insert(id, member);
             }
+
             LayoutCommand::Drain(node) | LayoutCommand::Remove(node) => {
                 match (target_entry, current_entry(node)) {
                     (Some((id, _)), None) => self.cancel_join(members, id),
@@ -334,6 +343,7 @@ impl Layout {
                     (None, _) => {}
                 }
             }
+
             LayoutCommand::SetWeight { .. }
             | LayoutCommand::Exclude(_)
             | LayoutCommand::Rejoin(_)
@@ -350,6 +360,31 @@ impl Layout {
                 members.insert(id, member);
             }
         }
+        Ok(())
+    }
+
+    /// Gives the placement id and the weight of `old` to `new` in the target `members`.
+    fn replace_member(
+        &self,
+        members: &mut BTreeMap<NodeId, LayoutMember>,
+        old: NodeId,
+        new: NodeId,
+        zone: Option<Zone>,
+    ) -> Result<(), InvalidChange> {
+        let (id, current) = find_member(&self.members, old).ok_or(InvalidChange::NotMember)?;
+        if members.get(&id).is_some_and(|member| member.node == new) {
+            return Ok(());
+        }
+
+        self.check_new_member(new)?;
+        let weight = find_member(members, old).map_or(current.weight, |(_, target)| target.weight);
+
+        // The new node may already be joining under another placement id, so cancel that join.
+        if let Some((joining_id, _)) = find_member(members, new) {
+            self.cancel_join(members, joining_id);
+        }
+
+        members.insert(id, LayoutMember::new(new, self.version + 1, weight, zone));
         Ok(())
     }
 
@@ -410,6 +445,7 @@ impl Layout {
         if !copiers.is_subset(&change.copied) {
             return None;
         }
+
         let mut next = Self { version: self.version + 1, ..self.clone() };
         if change.phase == ChangePhase::Copy && !copiers.is_empty() {
             let mut members = change.members.clone();
@@ -417,6 +453,7 @@ impl Layout {
             // later [RestoredNodesDoNotVote].
             let joining = members.values_mut().filter(|member| !self.is_member(member.node));
             joining.for_each(|member| member.since = next.version);
+
             next.change = Some(LayoutTransition {
                 members,
                 phase: ChangePhase::Joint,
@@ -425,6 +462,7 @@ impl Layout {
             });
             return Some(next);
         }
+
         next.former_members.extend(self.leaving_nodes());
         next.last_loss_version =
             if change.lost.is_empty() { self.last_loss_version } else { next.version };

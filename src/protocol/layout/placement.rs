@@ -46,32 +46,18 @@ pub struct Placement {
 impl Placement {
     /// Computes the placement for a layout version.
     pub fn new(layout: &Layout) -> Self {
-        let next = layout.change.as_ref().map(|change| &change.members);
-        let orders = |slot, with_excluded: bool| {
-            let rank = |members| rank_members(members, slot, with_excluded);
-            (rank(&layout.members), next.map(rank))
-        };
-        let record_orders: Vec<SlotOrders> =
-            (0..layout.slots).map(|slot| orders(slot, true)).collect();
-        let has_excluded = |members: &BTreeMap<NodeId, LayoutMember>| {
-            members.values().any(|member| member.is_excluded)
-        };
-        let stream_orders = match has_excluded(&layout.members) || next.is_some_and(has_excluded) {
-            true => (0..layout.slots).map(|slot| orders(slot, false)).collect(),
-            false => record_orders.clone(),
-        };
-        let old_set_decides = layout.change.as_ref().is_none_or(|it| it.phase == ChangePhase::Copy);
         let id = layout.id();
-        let nodes =
-            |members: &BTreeMap<NodeId, LayoutMember>| members.values().map(|it| it.node).collect();
-        let mut sets: Vec<ReplicaOrder> = vec![nodes(&layout.members)];
-        let next: Option<ReplicaOrder> =
-            next.map(nodes).filter(|next| has_different_nodes(next, &sets[0]));
-        sets.extend(next);
-        let members = View::new(id, sets);
+        let record_orders = slot_orders(layout, true);
+        let stream_orders = if has_excluded_members(layout) {
+            slot_orders(layout, false)
+        } else {
+            record_orders.clone()
+        };
+
+        let old_set_decides = layout.change.as_ref().is_none_or(|it| it.phase == ChangePhase::Copy);
+        let members = View::new(id, member_sets(layout));
         let members = if old_set_decides { members.decided_by_old_set() } else { members };
-        let acceptors = Vec::new();
-        let joining_nodes = layout.joining_nodes().collect();
+
         let will_stay = |node| {
             layout
                 .target_members()
@@ -79,22 +65,30 @@ impl Placement {
                 .any(|member| member.node == node && !member.is_excluded)
         };
         let rejoining = layout.rejoining().map(|node| (node, will_stay(node)));
+
         let mut placement = Self {
             id,
             stream_orders,
             record_orders,
             old_set_decides,
-            acceptors,
+            acceptors: Vec::new(),
             members,
-            joining_nodes,
+            joining_nodes: layout.joining_nodes().collect(),
             rejoining,
         };
-        let group = |set: &ReplicaOrder| set.iter().copied().collect::<BTreeSet<NodeId>>();
-        let acceptors = placement.slots().map(|slot| placement.acceptors_of_slot(slot));
-        let acceptors: BTreeMap<Vec<BTreeSet<NodeId>>, View> =
-            acceptors.map(|view| (view.sets().iter().map(group).collect(), view)).collect();
-        placement.acceptors = acceptors.into_values().collect();
+        placement.acceptors = placement.distinct_acceptors();
         placement
+    }
+
+    /// Returns one view for each group of acceptors, ignoring the order within a group.
+    fn distinct_acceptors(&self) -> Vec<View> {
+        let group = |set: &ReplicaOrder| set.iter().copied().collect::<BTreeSet<NodeId>>();
+        let by_group: BTreeMap<Vec<BTreeSet<NodeId>>, View> = self
+            .slots()
+            .map(|slot| self.acceptors_of_slot(slot))
+            .map(|view| (view.sets().iter().map(group).collect(), view))
+            .collect();
+        by_group.into_values().collect()
     }
 
     /// Returns the slot of a stream.
@@ -153,14 +147,17 @@ impl Placement {
         let take_replicas = |order: &ReplicaOrder| -> ReplicaOrder {
             order.iter().take(replica_count(order.len()).max(1)).copied().collect()
         };
+
         let mut sets = vec![take_replicas(current)];
         let has_vacancy =
             sets[0].len() < replica_count(current.len()) && sets[0].len().is_multiple_of(2);
         let rejoining = rejoining.filter(|_| has_vacancy);
         sets[0].extend(rejoining.map(|(node, _)| node));
+
         let next =
             next.as_ref().map(take_replicas).filter(|next| has_different_nodes(next, &sets[0]));
         sets.extend(next);
+
         let view = View::new(self.id, sets);
         let view = if self.old_set_decides { view.decided_by_old_set() } else { view };
         match rejoining {
@@ -229,6 +226,7 @@ fn rank_members(
     let mut ranked: Vec<(Option<u64>, NodeId, &LayoutMember)> =
         candidates.map(|(id, member)| (best_score(id, member.weight), *id, member)).collect();
     ranked.sort_unstable_by_key(|(score, id, _)| Reverse((*score, *id)));
+
     let mut zone_counts: BTreeMap<Zone, usize> = BTreeMap::new();
     let mut zone_rank = |member: &LayoutMember| {
         let Some(zone) = member.zone else { return 0 };
@@ -236,10 +234,44 @@ fn rank_members(
         *count += 1;
         *count - 1
     };
+
     let mut ordered: Vec<(usize, NodeId)> =
         ranked.into_iter().map(|(.., member)| (zone_rank(member), member.node)).collect();
     ordered.sort_by_key(|(zone_rank, _)| *zone_rank);
     ordered.into_iter().map(|(_, node)| node).collect()
+}
+
+/// Ranks the members for every slot.
+fn slot_orders(layout: &Layout, with_excluded: bool) -> Vec<SlotOrders> {
+    let target = layout.change.as_ref().map(|change| &change.members);
+    (0..layout.slots)
+        .map(|slot| {
+            let rank = |members| rank_members(members, slot, with_excluded);
+            (rank(&layout.members), target.map(rank))
+        })
+        .collect()
+}
+
+/// Returns whether a current or a target member is excluded.
+fn has_excluded_members(layout: &Layout) -> bool {
+    let target = layout.change.iter().flat_map(|change| change.members.values());
+    layout.members.values().chain(target).any(|member| member.is_excluded)
+}
+
+/// Returns the current members, followed by the target members if those are different nodes.
+fn member_sets(layout: &Layout) -> Vec<ReplicaOrder> {
+    let nodes = |members: &BTreeMap<NodeId, LayoutMember>| -> ReplicaOrder {
+        members.values().map(|member| member.node).collect()
+    };
+
+    let mut sets = vec![nodes(&layout.members)];
+    let target = layout
+        .change
+        .as_ref()
+        .map(|change| nodes(&change.members))
+        .filter(|target| has_different_nodes(target, &sets[0]));
+    sets.extend(target);
+    sets
 }
 
 fn score(slot: u16, placement_id: NodeId, round: u8) -> u64 {

@@ -158,29 +158,50 @@ impl Envelope {
         let capacity = self.size_hint() - ciphertext.len();
         encode(&[format, &generation, header, original], capacity)
     }
+
+    /// Encodes the ciphertext between the fields `before` and `after`.
+    fn encode_around(&self, before: &[&dyn Encode], after: &[&dyn Encode]) -> Spliced {
+        let ciphertext = &self.ciphertext;
+        let is_shared = ciphertext.len() >= SHARED_BYTES_MIN;
+        let capacity = self.size_hint() - if is_shared { ciphertext.len() } else { 0 };
+        let mut row: Spliced = encode(before, capacity).into();
+
+        ciphertext.len().write_to(row.buffer_mut());
+        if is_shared {
+            row.push_shared(ciphertext.clone());
+        } else {
+            row.buffer_mut().extend_from_slice(ciphertext);
+        }
+
+        after.iter().for_each(|value| value.write_to(row.buffer_mut()));
+        row
+    }
+
+    /// Reads the fields that follow the format.
+    fn read(format: Format, input: &mut &[u8]) -> Option<Arc<Self>> {
+        Some(Arc::new(Self {
+            format,
+            header: Decode::read_from(input)?,
+            nonce: Decode::read_from(input)?,
+            ciphertext: Decode::read_from(input)?,
+            original: Decode::read_from(input)?,
+        }))
+    }
 }
 
 impl StoredMessage {
     /// Returns the stored encoding, which starts with the format byte. A large ciphertext is shared.
     pub fn to_row(&self) -> Spliced {
         let Self { received_ms, envelope } = self;
-        let Envelope { format, header, nonce, ciphertext, original } = &**envelope;
-        let encode_around = |before: &[&dyn Encode], after: &[&dyn Encode]| {
-            let is_shared = ciphertext.len() >= SHARED_BYTES_MIN;
-            let capacity = envelope.size_hint() - if is_shared { ciphertext.len() } else { 0 };
-            let mut row: Spliced = encode(before, capacity).into();
-            ciphertext.len().write_to(row.buffer_mut());
-            match is_shared {
-                true => row.push_shared(ciphertext.clone()),
-                false => row.buffer_mut().extend_from_slice(ciphertext),
-            }
-            after.iter().for_each(|value| value.write_to(row.buffer_mut()));
-            row
-        };
+        let Envelope { format, header, nonce, ciphertext: _, original } = &**envelope;
         match format {
-            Format::V1 => encode_around(&[format, received_ms, header, nonce], &[original]),
+            Format::V1 => {
+                envelope.encode_around(&[format, received_ms, header, nonce], &[original])
+            }
             #[cfg(feature = "checks")]
-            Format::Test => encode_around(&[format, header, nonce], &[original, received_ms]),
+            Format::Test => {
+                envelope.encode_around(&[format, header, nonce], &[original, received_ms])
+            }
         }
     }
 
@@ -200,23 +221,16 @@ impl StoredMessage {
     }
 
     fn read(format: Format, input: &mut &[u8]) -> Option<Self> {
-        let envelope = |input: &mut &[u8]| {
-            Some(Arc::new(Envelope {
-                format,
-                header: Decode::read_from(input)?,
-                nonce: Decode::read_from(input)?,
-                ciphertext: Decode::read_from(input)?,
-                original: Decode::read_from(input)?,
-            }))
-        };
         Some(match format {
-            Format::V1 => {
-                Self { received_ms: Decode::read_from(input)?, envelope: envelope(input)? }
-            }
+            Format::V1 => Self {
+                received_ms: Decode::read_from(input)?,
+                envelope: Envelope::read(format, input)?,
+            },
             #[cfg(feature = "checks")]
-            Format::Test => {
-                Self { envelope: envelope(input)?, received_ms: Decode::read_from(input)? }
-            }
+            Format::Test => Self {
+                envelope: Envelope::read(format, input)?,
+                received_ms: Decode::read_from(input)?,
+            },
         })
     }
 }

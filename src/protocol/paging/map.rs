@@ -99,6 +99,7 @@ impl<K: Key, V: Value> PagedMap<K, V> {
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         self.tree.pager.count_visit();
         self.trim();
+
         let leaf = self.root.as_mut().and_then(|root| root.writable_leaf(&key, &self.tree));
         let inserted = if let Some(leaf) = leaf {
             leaf.insert_entry(key, value, &self.tree)
@@ -108,6 +109,7 @@ impl<K: Key, V: Value> PagedMap<K, V> {
             }
             self.root.get_or_insert_with(|| Link::leaf(&self.tree)).insert(key, value, &self.tree)
         };
+
         match inserted {
             Inserted::Replaced(previous) => return Some(previous),
             Inserted::Added => {}
@@ -191,6 +193,7 @@ impl<K: Key, V: Value> Paged for PagedMap<K, V> {
     fn finish_bulk_insert(&mut self) {
         let Some(mut runs) = self.runs.take().filter(|runs| !runs.is_empty()) else { return };
         runs.push(self.take());
+
         let mut sources: Vec<_> = runs.iter().map(|run| run.iter().peekable()).collect();
         // The next key of each source, in descending order.
         let mut heads: Vec<(K, usize)> = Vec::new();
@@ -201,6 +204,7 @@ impl<K: Key, V: Value> Paged for PagedMap<K, V> {
                     heads.insert(heads.partition_point(|(it, _)| it > key), (*key, source));
                 }
             }
+
             let Some((_, source)) = heads.pop() else { return };
             if let Some((key, value)) = sources[source].next() {
                 self.insert(key, value);
@@ -278,18 +282,21 @@ impl<K: Key, V: Value> Iter<'_, K, V> {
     fn next_leaf(&mut self) -> Option<()> {
         let tree = &self.map.tree;
         let from = self.next.take()?;
+
         let key = match &from {
             Bound::Included(key) | Bound::Excluded(key) => Some(key),
             Bound::Unbounded => None,
         };
         let (link, next) = self.map.root.as_ref()?.find_leaf(key, tree);
         self.next = next.map(|bound| Bound::Included(*bound));
+
         self.leaf_count += 1;
         self.leaf = match link.cached() {
             _ if self.leaf_count <= CACHED_LEAVES => Leaf::Cached(link.load(tree)),
             Some(node) => Leaf::Cached(node),
             None => Leaf::Read(link.read(&tree.pager)),
         };
+
         let leaf = self.leaf()?;
         self.index = match key.map_or(Err(0), |key| leaf.search(key)) {
             Ok(index) if matches!(from, Bound::Excluded(_)) => index + 1,

@@ -66,6 +66,7 @@ fn search_near(
     let mut high = len;
     let start = hint.load(Relaxed).min(len.saturating_sub(1));
     let mut probe = start;
+
     while low < high {
         match compare(probe) {
             Ordering::Less => low = probe + 1,
@@ -75,6 +76,7 @@ fn search_near(
                 return Ok(probe);
             }
         }
+
         probe = if probe != start {
             (low + high) / 2
         } else if low > start {
@@ -83,6 +85,7 @@ fn search_near(
             high.saturating_sub(1)
         };
     }
+
     hint.store(low, Relaxed);
     Err(low)
 }
@@ -129,6 +132,7 @@ impl<K: Key, V: Value> Node<K, V> {
             Ok(at) => return Inserted::Replaced(std::mem::replace(&mut self.entries[at].1, value)),
             Err(index) => index,
         };
+
         let page_len = tree.pager.page_len(size_of::<(K, V)>());
         let len = self.entries.len();
         if len == self.entries.capacity() {
@@ -136,6 +140,7 @@ impl<K: Key, V: Value> Node<K, V> {
             self.recharge();
         }
         self.entries.insert(index, (key, value));
+
         if len + 1 < page_len {
             return Inserted::Added;
         }
@@ -291,12 +296,14 @@ impl<K: Key, V: Value> Link<K, V> {
         if height == 0 {
             return node.insert_entry(key, value, tree);
         }
+
         let index = node.child_index(&key);
         match node.children[index].1.insert(key, value, tree) {
             Inserted::Split(bound, child) => node.children.insert(index + 1, (bound, child)),
             inserted => return inserted,
         }
         node.recharge();
+
         let len = node.children.len();
         if len < tree.pager.page_len(size_of::<(K, Self)>()) {
             return Inserted::Added;
@@ -310,6 +317,7 @@ impl<K: Key, V: Value> Link<K, V> {
     pub(super) fn remove(&mut self, key: &K, tree: &Tree) -> Option<V> {
         self.load(tree);
         let node = self.node.get_mut()?;
+
         let value = if self.height == 0 {
             node.entries.remove(node.search(key).ok()?)?.1
         } else {
@@ -321,6 +329,7 @@ impl<K: Key, V: Value> Link<K, V> {
             }
             value
         };
+
         tree.pager.free(&mut self.page);
         Some(value)
     }
@@ -342,6 +351,7 @@ impl<K: Key, V: Value> Link<K, V> {
     ) -> Option<K> {
         let node = self.node.get_mut()?;
         let first = from.filter(|_| self.height > 0).map_or(0, |key| node.child_index(key));
+
         let mut is_needed = false;
         for (index, (bound, child)) in node.children.iter_mut().enumerate() {
             if index > first && eviction.is_done() {
@@ -354,9 +364,12 @@ impl<K: Key, V: Value> Link<K, V> {
             }
             is_needed |= child.cached().is_some();
         }
+
+        // Keep a node that was used since the last pass, or that has a cached child.
         if std::mem::take(node.is_used.get_mut()) || is_needed {
             return None;
         }
+
         if self.page.is_none() && eviction.can_write {
             self.page = pager.write(&node.encode()?);
             eviction.can_write = self.page.is_some();

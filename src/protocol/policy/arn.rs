@@ -33,6 +33,7 @@ impl ArnPattern {
         let mut name = name.as_bytes();
         // Where to resume if the latest `*` has to match one more character.
         let mut retry = None;
+
         while let [next, rest_of_name @ ..] = name {
             match (pattern, retry) {
                 ([b'*', rest @ ..], _) => {
@@ -51,6 +52,7 @@ impl ArnPattern {
                 (_, None) => return false,
             }
         }
+
         pattern.iter().all(|byte| *byte == b'*')
     }
 

@@ -84,18 +84,11 @@ impl FilterPolicy {
         if parent.len() + key.len() > PATH_BYTES_MAX {
             return Err(format!("{} is too long; use at most {PATH_BYTES_MAX} bytes", quote(key)));
         }
+
         let path = format!("{parent}{key}.");
         match value {
             Value::Array(branches) if key == "$or" && branches.iter().any(is_branch) => {
-                if branches.len() < 2 || !branches.iter().all(is_branch) {
-                    return Err("`$or` must list two or more objects with keys to match".to_owned());
-                }
-                let mut alternatives = Vec::new();
-                for branch in branches.iter().filter_map(Value::as_object) {
-                    alternatives.extend(self.add_object(branch, parent, level)?);
-                    check_combinations(count_combinations(&alternatives))?;
-                }
-                Ok(alternatives)
+                self.add_branches(branches, parent, level)
             }
             Value::Array(values) => {
                 let accepted = Accepted::parse(values)
@@ -110,6 +103,25 @@ impl FilterPolicy {
             }
             _ => Err(format!("{} must be an object or an array, such as [\"value\"]", quote(key))),
         }
+    }
+
+    /// Adds the branches of an `$or`, and returns the alternatives of all of them.
+    fn add_branches(
+        &mut self,
+        branches: &[Value],
+        parent: &str,
+        level: usize,
+    ) -> Result<Vec<Alternative>, String> {
+        if branches.len() < 2 || !branches.iter().all(is_branch) {
+            return Err("`$or` must list two or more objects with keys to match".to_owned());
+        }
+
+        let mut alternatives = Vec::new();
+        for branch in branches.iter().filter_map(Value::as_object) {
+            alternatives.extend(self.add_object(branch, parent, level)?);
+            check_combinations(count_combinations(&alternatives))?;
+        }
+        Ok(alternatives)
     }
 }
 
@@ -135,9 +147,12 @@ impl Syntax for FilterPolicy {
     }
 
     fn heap_bytes(&self) -> usize {
-        let bytes = |it: &Condition| {
-            let uses = it.uses.capacity() * size_of::<(usize, u8)>();
-            size_of::<Condition>() + it.path.capacity() + it.accepted.heap_bytes() + uses
+        let bytes = |condition: &Condition| {
+            let uses = condition.uses.capacity() * size_of::<(usize, u8)>();
+            size_of::<Condition>()
+                + condition.path.capacity()
+                + condition.accepted.heap_bytes()
+                + uses
         };
         self.required.capacity() + self.conditions.iter().map(bytes).sum::<usize>()
     }
@@ -145,7 +160,9 @@ impl Syntax for FilterPolicy {
 
 /// Returns whether a value can be a branch of `$or`. Without branches, `$or` is an ordinary key.
 fn is_branch(value: &Value) -> bool {
-    value.as_object().is_some_and(|it| !it.keys().any(|key| OPERATORS.contains(&key.as_str())))
+    value
+        .as_object()
+        .is_some_and(|object| !object.keys().any(|key| OPERATORS.contains(&key.as_str())))
 }
 
 /// Returns the ways to meet one alternative of each list.

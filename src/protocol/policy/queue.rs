@@ -49,6 +49,7 @@ impl QueuePolicy {
         let fields = statement.as_object().ok_or("must be a JSON object")?;
         let known = ["Sid", "Effect", "Principal", "Action", "Resource", "Condition"];
         reject_unknown_fields(fields, &known)?;
+
         if statement["Effect"] != "Allow" {
             return Err("`Effect` must be Allow; topics that are not listed are denied".to_owned());
         }
@@ -60,10 +61,12 @@ impl QueuePolicy {
                         give users access"
                 .to_owned());
         }
+
         self.resources.push(match fields.get("Resource") {
             Some(arns) => parse_arns(arns, "sqs").ok_or("`Resource` must be this queue's ARN")?,
             None => Vec::new(),
         });
+
         self.topics.extend(parse_condition(&statement["Condition"])?);
         if self.topics.iter().filter(|it| it.may_backtrack()).count() > BACKTRACKING_PATTERNS_MAX {
             return Err(format!(
@@ -82,13 +85,18 @@ impl Syntax for QueuePolicy {
     fn parse(text: &str) -> Result<Self, String> {
         let document = parse_object(text)?;
         reject_unknown_fields(&document, &["Version", "Id", "Statement"])?;
+
         let is_known = |it: &Value| matches!(it.as_str(), Some("2012-10-17" | "2008-10-17"));
         if !document.get("Version").is_none_or(is_known) {
             return Err("`Version` must be 2012-10-17 or 2008-10-17".to_owned());
         }
-        let statements = document.get("Statement").map(one_or_many).filter(|it| !it.is_empty());
-        let statements = statements
+
+        let statements = document
+            .get("Statement")
+            .map(one_or_many)
+            .filter(|it| !it.is_empty())
             .ok_or("must have a `Statement`; use an empty string to remove the policy")?;
+
         let mut policy = Self { topics: Vec::new(), resources: Vec::new() };
         for (index, statement) in statements.iter().enumerate() {
             policy.add_statement(statement).map_err(|reason| match statement["Sid"].as_str() {
@@ -96,6 +104,7 @@ impl Syntax for QueuePolicy {
                 None => in_statement(index, &reason),
             })?;
         }
+
         policy.topics.sort_unstable();
         Ok(policy)
     }
@@ -114,7 +123,8 @@ fn in_statement(index: usize, reason: &str) -> String {
 /// Returns whether `value` is `expected` in any letter case, or a list of nothing else.
 fn is_only(value: &Value, expected: &str) -> bool {
     let values = one_or_many(value);
-    let is_expected = |it: &Value| it.as_str().is_some_and(|it| it.eq_ignore_ascii_case(expected));
+    let is_expected =
+        |item: &Value| item.as_str().is_some_and(|text| text.eq_ignore_ascii_case(expected));
     !values.is_empty() && values.iter().all(is_expected)
 }
 
@@ -137,9 +147,10 @@ fn parse_arns(arns: &Value, service: &str) -> Option<Vec<ArnPattern>> {
 fn parse_condition(condition: &Value) -> Result<Vec<ArnPattern>, String> {
     let mut topics = None;
     for (operator, comparisons) in condition.as_object().ok_or(NEEDS_CONDITION)? {
-        // A delivery has exactly one source, so a set operator makes no difference.
+        // A delivery has exactly one source, so a set operator makes no difference and is ignored.
         let mut prefixes = ["ForAnyValue:", "ForAllValues:"].into_iter();
         let operator = prefixes.find_map(|it| operator.strip_prefix(it)).unwrap_or(operator);
+
         for (key, values) in comparisons.as_object().ok_or(NEEDS_CONDITION)? {
             match (key.to_ascii_lowercase().as_str(), operator) {
                 ("aws:sourcearn", "ArnEquals" | "ArnLike" | "StringEquals" | "StringLike") => {
@@ -166,5 +177,6 @@ fn parse_condition(condition: &Value) -> Result<Vec<ArnPattern>, String> {
             }
         }
     }
+
     topics.ok_or_else(|| NEEDS_CONDITION.to_owned())
 }

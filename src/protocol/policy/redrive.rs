@@ -30,6 +30,7 @@ impl Syntax for RedriveAllowPolicy {
     fn parse(text: &str) -> Result<Self, String> {
         let policy = parse_object(text)?;
         reject_unknown_fields(&policy, &["redrivePermission", "sourceQueueArns"])?;
+
         let is_given = |it: &&Value| !it.is_null() && !it.as_array().is_some_and(Vec::is_empty);
         let arns = policy.get("sourceQueueArns").filter(is_given);
         let sources = match policy.get("redrivePermission").and_then(Value::as_str) {

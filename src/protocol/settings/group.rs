@@ -180,22 +180,26 @@ fn apply<C: Change>(change: &C, mut config: C::Config) -> Result<C::Config, Vec<
             change.validate()?;
         }
     }
-    check_violations(limits::<C>().filter_map(
-        |TaggedLimit { limit, lower_tag, upper_tag }| {
-            let Limit { lower, upper, .. } = limit;
-            match (config.get(lower_tag)?, config.get(upper_tag)?) {
-                (Value::Integer(low), Value::Integer(high)) if low > high => Some(Violation {
-                    // The error names a field that the request contains.
-                    field: if change.get(lower_tag).is_some() { lower } else { upper },
-                    code: "range",
-                    message: format!("`{lower}` ({low}) must not exceed `{upper}` ({high}); lower the first or raise the second"),
-                }),
-                _ => None,
-            }
-        },
-    ))?;
+
+    check_violations(limits::<C>().filter_map(|limit| check_limit(change, &config, limit)))?;
     check_violations(check_group_limit::<C>(&config).into_iter().chain(check_idle::<C>(&config)))?;
     Ok(config)
+}
+
+/// Rejects a `config` in which the lower setting of a limit exceeds the upper one.
+fn check_limit<C: Change>(change: &C, config: &C::Config, limit: TaggedLimit) -> Option<Violation> {
+    let TaggedLimit { limit: Limit { lower, upper, .. }, lower_tag, upper_tag } = limit;
+    match (config.get(lower_tag)?, config.get(upper_tag)?) {
+        (Value::Integer(low), Value::Integer(high)) if low > high => Some(Violation {
+            // The error names a field that the request contains.
+            field: if change.get(lower_tag).is_some() { lower } else { upper },
+            code: "range",
+            message: format!(
+                "`{lower}` ({low}) must not exceed `{upper}` ({high}); lower the first or raise the second"
+            ),
+        }),
+        _ => None,
+    }
 }
 
 /// Rejects a limit per group unless the ordering is fair, because it would have no effect.

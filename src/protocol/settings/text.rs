@@ -51,12 +51,14 @@ impl<T: Syntax> Text<T> {
 impl<T> Text<T> {
     /// Returns the text exactly as it was set.
     pub fn as_str(&self) -> &str {
-        &self.0.0
+        let (text, _) = &*self.0;
+        text
     }
 
     /// Returns the parsed form.
     pub fn parsed(&self) -> &T {
-        &self.0.1
+        let (_, parsed) = &*self.0;
+        parsed
     }
 }
 

@@ -98,6 +98,7 @@ impl Operator {
     fn parse(object: &Object) -> Result<Self, String> {
         let entry = object.iter().next().filter(|_| object.len() == 1);
         let (name, operand) = entry.ok_or("each object in the list must have one operator")?;
+
         let text = operand.as_str();
         let (operator, expected) = match name.as_str() {
             "prefix" => (text.map(|it| Self::Prefix(it.to_owned())), "a string"),
@@ -123,6 +124,7 @@ impl Operator {
                 return Err(format!("{} is not a supported operator; use {known}", quote(name)));
             }
         };
+
         operator.ok_or_else(|| format!("`{name}` must be {expected}"))
     }
 
@@ -140,23 +142,26 @@ impl Operator {
     }
 
     fn parse_numeric(operand: &Value) -> Option<Self> {
-        let parse_term = |term: &[Value]| {
-            let number = term.get(1)?.as_f64()?;
-            match term[0].as_str()? {
-                "=" => Some((Bound::Included(number), Bound::Included(number))),
-                ">" => Some((Bound::Excluded(number), Bound::Unbounded)),
-                ">=" => Some((Bound::Included(number), Bound::Unbounded)),
-                "<" => Some((Bound::Unbounded, Bound::Excluded(number))),
-                "<=" => Some((Bound::Unbounded, Bound::Included(number))),
-                _ => None,
-            }
-        };
-        let terms: Vec<_> = operand.as_array()?.chunks(2).map(parse_term).collect::<Option<_>>()?;
+        let terms: Vec<_> =
+            operand.as_array()?.chunks(2).map(Self::parse_comparison).collect::<Option<_>>()?;
         match terms[..] {
             [(lower, upper)] => Some(Self::Numeric(lower, upper)),
             [(lower, Bound::Unbounded), (Bound::Unbounded, upper)] => {
                 (operand[1].as_f64() < operand[3].as_f64()).then_some(Self::Numeric(lower, upper))
             }
+            _ => None,
+        }
+    }
+
+    /// Parses an operator and a number, such as `[">", 0]`, as a lower and an upper bound.
+    fn parse_comparison(term: &[Value]) -> Option<(Bound<f64>, Bound<f64>)> {
+        let number = term.get(1)?.as_f64()?;
+        match term[0].as_str()? {
+            "=" => Some((Bound::Included(number), Bound::Included(number))),
+            ">" => Some((Bound::Excluded(number), Bound::Unbounded)),
+            ">=" => Some((Bound::Included(number), Bound::Unbounded)),
+            "<" => Some((Bound::Unbounded, Bound::Excluded(number))),
+            "<=" => Some((Bound::Unbounded, Bound::Included(number))),
             _ => None,
         }
     }

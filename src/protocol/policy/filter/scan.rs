@@ -40,6 +40,7 @@ impl FilterPolicy {
         if self.conditions.is_empty() {
             return Ok(true);
         }
+
         let mut scan = Scan {
             policy: self,
             present: smallvec![0; self.required.len()],
@@ -51,6 +52,7 @@ impl FilterPolicy {
             (FilterScope::Body, Body::Text(text)) => scan.read_json(root, text.as_bytes(), b'{'),
             (FilterScope::Body, Body::Binary(bytes)) => scan.read_json(root, bytes, b'{'),
         };
+
         if scan.steps_left == 0 {
             return Err(TooExpensive);
         }
@@ -104,6 +106,7 @@ impl<'p> Scan<'p> {
                 }
                 _ => None,
             };
+
             let subsets =
                 typed.unwrap_or_else(|| self.read_scalar(path, &Scalar::Text(text.into())));
             self.merge(all.get_or_insert_default(), subsets, unions);
