@@ -99,35 +99,53 @@ impl Checkpointer {
         let live_before = self.live.clone();
         let mut used_segments = self.used_segments();
         let moved = self.relocate(rows, changes, kind, &mut used_segments)?;
+
         rows.commit(|transaction| {
-            for (table, table_changes) in changes {
-                if mirror::MIRRORED.contains(table) {
-                    mirror::put_rows(transaction, *table, table_changes)?;
-                    continue;
-                }
-                let is_moved = |key: &[u8]| *table == Table::Messages && moved.contains_key(key);
-                let unmoved = table_changes.iter().filter(|(key, _)| !is_moved(key));
-                self.put_rows(transaction, journal, *table, unmoved)?;
-            }
-            self.put_rows(transaction, journal, Table::Messages, moved.iter())?;
+            self.put_changes(transaction, journal, changes, &moved)?;
+
             self.live.retain(|_, bytes| *bytes > 0);
             self.evacuated.retain(|segment| self.live.contains_key(segment));
             self.target = self.target.filter(|target| self.live.contains_key(&target.segment));
             self.advance(kind);
+
             let mut own_rows = segment_changes(&live_before, &self.live);
             let (key, value) = position_row(&self.position);
             own_rows.insert(key, value);
             mirror::put_rows(transaction, Table::Node, &own_rows)
         })?;
+
         let freed = &used_segments - &self.used_segments();
         if !freed.is_empty() {
             freed.into_iter().for_each(|segment| journal.discard(segment));
             // Also release the end of the file, and blocks that span two discarded chunks.
             self.trim(journal)?;
         }
+
         metrics::gauge!("tertulia_journal_segments").set(self.used_segments().len() as f64);
         self.may_need_compaction = true;
         Ok(())
+    }
+
+    /// Writes `changes` to the tables. The rows in `moved` take the place of the same messages.
+    fn put_changes(
+        &mut self,
+        transaction: &WriteTransaction,
+        journal: &Journal,
+        changes: &Changes,
+        moved: &TableChanges,
+    ) -> Result<(), redb::Error> {
+        for (table, table_changes) in changes {
+            if mirror::MIRRORED.contains(table) {
+                mirror::put_rows(transaction, *table, table_changes)?;
+                continue;
+            }
+
+            let is_moved = |key: &[u8]| *table == Table::Messages && moved.contains_key(key);
+            let unmoved = table_changes.iter().filter(|(key, _)| !is_moved(key));
+            self.put_rows(transaction, journal, *table, unmoved)?;
+        }
+
+        self.put_rows(transaction, journal, Table::Messages, moved.iter())
     }
 
     /// Releases the disk space of all free segments.
@@ -146,6 +164,7 @@ impl Checkpointer {
     ) -> std::io::Result<TableChanges> {
         let journal = &rows.journal;
         let messages = changes.get(&Table::Messages);
+
         let (retained, mut evacuees) = match kind {
             Checkpoint::Direct => (BTreeSet::new(), TableChanges::new()),
             Checkpoint::Replay { .. } => (dense_segments(journal, changes), TableChanges::new()),
@@ -153,8 +172,9 @@ impl Checkpointer {
                 (dense_segments(journal, changes), self.select_for_evacuation(rows, room_bytes))
             }
         };
-        // The changes may replace or remove these messages.
+        // Do not evacuate the messages that the changes replace or remove.
         evacuees.retain(|key, _| messages.is_none_or(|messages| !messages.contains_key(key)));
+
         let mut relocator = Relocator::new(journal, &mut self.target, used_segments);
         for (key, value) in evacuees.iter().chain(messages.into_iter().flatten()) {
             match value {
@@ -217,11 +237,17 @@ impl Checkpointer {
     ) -> Option<TableChanges> {
         // A payload may be rounded up to twice its size, and each row may rewrite a page.
         let rows_max = room_bytes.checked_sub(2 * live_bytes)? / BLOCK_BYTES;
-        if self.postponed.as_ref().is_some_and(|it| {
-            it.segment == segment && it.live_bytes == live_bytes && it.message_count > rows_max
+
+        // Do not read the segment again if it is unchanged since it was found to have too many
+        // rows.
+        if self.postponed.as_ref().is_some_and(|postponed| {
+            postponed.segment == segment
+                && postponed.live_bytes == live_bytes
+                && postponed.message_count > rows_max
         }) {
             return None;
         }
+
         let mut messages = Vec::new();
         // An unreadable segment stays in use until its messages are removed.
         for record in rows.journal.records(segment, 0).unwrap_or_default() {
@@ -229,16 +255,18 @@ impl Checkpointer {
             messages.extend(payloads.map(|(key, extent)| (key.to_vec(), extent)));
         }
         let messages = rows.filter_referenced(messages);
+
         if messages.len() as u64 > rows_max {
             self.postponed =
                 Some(Postponed { segment, live_bytes, message_count: messages.len() as u64 });
             return None;
         }
+
         self.evacuated.insert(segment);
         Some(
             messages
                 .into_iter()
-                .map(|(key, it)| (key.into(), Some(RowValue::InJournal(it))))
+                .map(|(key, extent)| (key.into(), Some(RowValue::InJournal(extent))))
                 .collect(),
         )
     }

@@ -124,6 +124,7 @@ impl Rows {
         let (_, to) = range;
         let (mut found, mut truncated_at) = self.scan_once(copy, table, range, limit, &restore)?;
         let mut intact = found.iter().filter(|(_, row)| row.is_ok()).count();
+
         // Corrupt memtable rows may have left the result short of `limit`. Keep scanning, because a
         // short result would signal the end of the range.
         while let Some(last) = truncated_at.filter(|_| intact < limit) {
@@ -133,6 +134,7 @@ impl Rows {
             found.extend(more);
             truncated_at = next;
         }
+
         for corrupt in found.iter().filter_map(|(_, row)| row.as_ref().err()) {
             self.record_corruption(corrupt);
         }
@@ -157,11 +159,15 @@ impl Rows {
             let is_truncated = recent.values().flatten().count() == limit;
             let last = recent.keys().next_back().filter(|_| is_truncated).map(|key| key.to_vec());
             let to = last.as_deref().map_or(to, Bound::Included);
+
             let rows = &open_table(transaction, copy, table)?;
             let journal = &self.journal;
             let search = TableSearch { table, rows, journal, file: &self.file };
-            let scanned = search.scan((from, to), limit, &recent)?;
-            let scanned = scanned.into_iter().map(|(key, row)| (key, row.map(restore))).collect();
+            let scanned = search
+                .scan((from, to), limit, &recent)?
+                .into_iter()
+                .map(|(key, row)| (key, row.map(restore)))
+                .collect();
             Ok((search::merge(journal, table, scanned, recent, limit)?, last))
         })
     }
@@ -174,21 +180,32 @@ impl Rows {
         range: KeyRange,
         batch: &mut RowBatch,
     ) -> Result<TableChanges, ReadError> {
-        let (from, to) = range;
-        let fill = |transaction: &ReadTransaction, ()| {
-            let rows = open_table(transaction, RowCopy::Table, table)?;
-            for entry in rows.range::<&[u8]>(range).map_err(|e| read_error(table, e))? {
-                let (key, stored) = entry.map_err(|e| read_error(table, e))?;
-                batch.push(key.value(), stored.value());
-                if batch.cutoff().is_some() {
-                    break;
-                }
-            }
-            // No change leaves the memtable during a read, so it has all that the snapshot lacks.
-            let covered = (from, batch.cutoff().map_or(to, Bound::Included));
-            Ok(self.memtable.read().range(table, covered, usize::MAX))
-        };
+        let fill =
+            |transaction: &ReadTransaction, ()| self.fill_from(transaction, table, range, batch);
         self.read(table, |_| (), fill)
+    }
+
+    /// Does the work of [`Self::fill_batch`] on a snapshot.
+    fn fill_from(
+        &self,
+        transaction: &ReadTransaction,
+        table: Table,
+        range: KeyRange,
+        batch: &mut RowBatch,
+    ) -> Result<TableChanges, ReadError> {
+        let rows = open_table(transaction, RowCopy::Table, table)?;
+        for entry in rows.range::<&[u8]>(range).map_err(|e| read_error(table, e))? {
+            let (key, stored) = entry.map_err(|e| read_error(table, e))?;
+            batch.push(key.value(), stored.value());
+            if batch.cutoff().is_some() {
+                break;
+            }
+        }
+
+        // No change leaves the memtable during a read, so it has all that the snapshot lacks.
+        let (from, to) = range;
+        let covered = (from, batch.cutoff().map_or(to, Bound::Included));
+        Ok(self.memtable.read().range(table, covered, usize::MAX))
     }
 
     /// Returns the messages whose rows in the tables still point to the given extents. Corrupt rows
@@ -218,29 +235,8 @@ impl Rows {
         prefix: &[u8],
         from: &[u8],
     ) -> (TableChanges, Option<Vec<u8>>) {
-        let list = |transaction: &ReadTransaction, ()| {
-            let rows = open_table(transaction, RowCopy::Table, table)?;
-            let mut found = TableChanges::new();
-            let mut bytes = 0;
-            for entry in rows.range::<&[u8]>(from..).map_err(|e| read_error(table, e))? {
-                let (key, stored) = entry.map_err(|e| read_error(table, e))?;
-                let key = key.value();
-                let stored = stored.value();
-                if codec::parse(key, stored).is_none() || key < from {
-                    continue;
-                }
-                if !key.starts_with(prefix) {
-                    break;
-                }
-                if found.len() == MEMTABLE_ROWS_MAX || bytes >= COMMIT_BYTES_MAX {
-                    // A corrupt page may be out of order, so make sure that the next step advances.
-                    return Ok((found, (key > from).then(|| key.to_vec())));
-                }
-                found.insert(key.into(), None);
-                bytes += stored.len();
-            }
-            Ok((found, None))
-        };
+        let list =
+            |transaction: &ReadTransaction, ()| list_removals(transaction, table, prefix, from);
         self.read(table, |_| (), list).unwrap_or_default()
     }
 
@@ -306,16 +302,19 @@ impl Rows {
             begin_durable(self.database.read().as_ref().ok_or(redb::Error::DatabaseClosed)?)?;
         let stats = transaction.stats()?;
         transaction.abort()?;
+
         if stats.allocated_pages() * stats.page_size() as u64 >= bytes_max {
             return Ok(());
         }
+
         let result = {
             let mut database = self.database.write();
             let database = database.as_mut().ok_or(redb::Error::DatabaseClosed)?;
             self.file.with_deferred_headers(|| database.compact())
         };
+
         match result {
-            // A search for corrupt pages holds a snapshot.
+            // A search for corrupt pages holds a snapshot, so skip this compaction.
             Err(redb::CompactionError::TransactionInProgress) => Ok(()),
             Err(error) => Err(error.into()),
             // Record the pages in use again, so that a crash needs no full verification.
@@ -346,15 +345,18 @@ impl Rows {
             drop(memtable);
             work(&transaction.map_err(|e| read_error(table, e))?, recent)
         };
+
         let result = catch_unwind(AssertUnwindSafe(guarded)).unwrap_or_else(|panic| {
             Err(ReadError::CorruptPage { table, reason: panic_message(&*panic) })
         });
+
         // After a failed write, an error says nothing about the data. redb then rejects even reads
         // of intact pages, and a sole replica would omit their messages from a listing
         // [FailedWritesAreFatal, G22].
         if result.is_err() && self.journal.file.has_failed() {
             return Err(ReadError::Closed);
         }
+
         if let Err(ReadError::Corrupt(corrupt)) = &result {
             self.record_corruption(corrupt);
         }
@@ -379,6 +381,39 @@ impl Drop for Rows {
             tracing::warn!(error, "the store did not close cleanly");
         }
     }
+}
+
+/// Does the work of [`Rows::plan_removals`] on a snapshot.
+fn list_removals(
+    transaction: &ReadTransaction,
+    table: Table,
+    prefix: &[u8],
+    from: &[u8],
+) -> Result<(TableChanges, Option<Vec<u8>>), ReadError> {
+    let rows = open_table(transaction, RowCopy::Table, table)?;
+
+    let mut found = TableChanges::new();
+    let mut bytes = 0;
+    for entry in rows.range::<&[u8]>(from..).map_err(|e| read_error(table, e))? {
+        let (key, stored) = entry.map_err(|e| read_error(table, e))?;
+        let key = key.value();
+        let stored = stored.value();
+        if codec::parse(key, stored).is_none() || key < from {
+            continue;
+        }
+        if !key.starts_with(prefix) {
+            break;
+        }
+
+        if found.len() == MEMTABLE_ROWS_MAX || bytes >= COMMIT_BYTES_MAX {
+            // A corrupt page may be out of order, so make sure that the next step advances.
+            return Ok((found, (key > from).then(|| key.to_vec())));
+        }
+        found.insert(key.into(), None);
+        bytes += stored.len();
+    }
+
+    Ok((found, None))
 }
 
 fn open_table(

@@ -90,15 +90,21 @@ impl FileDisk {
     pub fn open(dir: impl AsRef<Path>) -> Result<Self, DiskOpenError> {
         let path = dir.as_ref();
         let io_error = |source| DiskOpenError::Io { path: path.to_owned(), source };
+
         match DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(io_error(error));
             }
             _ => {}
         }
-        let directories = [path, &path.join("..")].map(File::open).into_iter();
-        let directories = directories.collect::<io::Result<_>>().map_err(io_error)?;
+
+        let directories = [path, &path.join("..")]
+            .map(File::open)
+            .into_iter()
+            .collect::<io::Result<_>>()
+            .map_err(io_error)?;
         let directories = Arc::new(Mutex::new(directories));
+
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let [tables, journal] = Self::FILES.map(|name| {
@@ -115,9 +121,10 @@ impl FileDisk {
         });
         let tables = tables?;
         let journal = journal?;
+
         let ballast = Arc::new(SystemBallast(options.open(path.join(Self::BALLAST)).ok()));
         let scratch_path = path.join(Self::SCRATCH);
-        // The file exists only if a process ended while creating it.
+        // Remove the file that a process leaves behind if it ends while creating it.
         let _ = std::fs::remove_file(&scratch_path);
         Ok(Self { tables, journal, ballast, scratch_path })
     }
@@ -339,15 +346,18 @@ impl GuardedFile {
         let in_page = offset % PAGE_BYTES as u64;
         let first = offset - in_page;
         let second = offset - in_page + PAGE_BYTES as u64;
+
         for (start, copy) in [(first, second), (second, first)] {
             self.mutate(|file| {
                 let Err(error) = self.write_unguarded(start + in_page, bytes) else {
                     return Ok(());
                 };
+
                 let mut page = [0; PAGE_BYTES];
                 if file.read(start, &mut page).is_ok() || file.read(copy, &mut page).is_err() {
                     return Err(error);
                 }
+
                 tracing::warn!(%error, offset = start, "rewriting an unreadable page from its copy");
                 page[in_page as usize..][..bytes.len()].copy_from_slice(bytes);
                 self.write_unguarded(start, &page)

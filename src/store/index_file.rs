@@ -101,12 +101,14 @@ impl IndexFile {
         if len as u64 > CHUNK_BYTES {
             return Err(io::Error::other("the page is too large"));
         }
+
         let mut slots = self.slots.lock();
         loop {
             if let Some(offset) = slots.allocate(len) {
                 store.space.set_index_bytes(slots.used_bytes());
                 return Ok(offset);
             }
+
             drop(slots);
             if !store.space.take_for_indexes(CHUNK_BYTES) {
                 return Err(io::ErrorKind::StorageFull.into());
@@ -136,6 +138,7 @@ impl PageStore for IndexFile {
         let store = self.store.upgrade();
         let _read = store.as_ref().map(|store| store.reads.start());
         self.reads.increment(1);
+
         let mut bytes = vec![0; id.len as usize];
         let result = retry_read(|| {
             self.file.read(id.offset, &mut bytes)?;
@@ -144,6 +147,7 @@ impl PageStore for IndexFile {
             }
             Ok(())
         });
+
         if let Err(error) = &result {
             tracing::error!(%error, "a page of the index file is corrupt or unreadable; check the disk");
             self.read_errors.increment(1);

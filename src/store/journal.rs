@@ -178,20 +178,24 @@ impl Journal {
         // New records are written only to the open segments.
         let starts = position.open.map(|segment| self.start_of(segment));
         self.file.sync_and_drop_cache(starts.map(|start| start..start + self.segment_bytes))?;
+
         let mut records = Vec::new();
         for segment in position.open {
             let read = || self.records(segment, position.next_record);
             records.extend(retry_read(read).map_err(OpenError::Unreadable)?);
         }
+
         let last = records.iter().map(|record| record.number).max();
         let mut unapplied = Unapplied { next_record: position.next_record, ..Unapplied::default() };
         for JournalRecord { number, mut changes, is_intact, .. } in records {
             if number < unapplied.next_record {
                 continue;
             }
+
             // A record or seal is written only after the previous record is durable.
             unapplied.has_lost_records |= number > unapplied.next_record;
             unapplied.next_record = number + u64::from(!changes.is_empty());
+
             // It follows that only the last record can be torn by a power loss. In any other
             // record, a bad payload is corruption.
             if is_intact || Some(number) < last {
@@ -295,17 +299,8 @@ impl Appender {
         let offset = self.journal.start_of(self.current.segment) + self.write_offset;
         let bytes = record::size(changes);
         let end = self.write_offset + bytes as u64;
-        let is_short = bytes <= SHORT_RECORD_BYTES_MAX;
-        self.short_record_streak =
-            if is_short { self.short_record_streak.saturating_add(1) } else { 0 };
-        let mut fill_bytes = 0;
-        if end >= self.current.allocated_bytes
-            && self.short_record_streak >= SHORT_RECORDS_BEFORE_FILL
-        {
-            self.current.allocated_bytes = (end + FILL_BYTES).min(self.journal.segment_bytes);
-            fill_bytes = self.current.allocated_bytes - end;
-        }
-        self.current.allocated_bytes = self.current.allocated_bytes.max(end);
+        let fill_bytes = self.allocate(bytes, end);
+
         self.journal.write_record(
             self.next_record,
             changes,
@@ -314,10 +309,31 @@ impl Appender {
             &mut self.buffer,
         )?;
         self.journal.file.sync()?;
+
         self.write_offset = end;
         self.next_record += 1;
         self.is_sealed = false;
         Ok(())
+    }
+
+    /// Extends the allocated part of the segment for a record of `bytes` that ends at `end`.
+    /// Returns the number of zeros to write after it, which is nonzero only in a streak of short
+    /// records.
+    fn allocate(&mut self, bytes: usize, end: u64) -> u64 {
+        let is_short = bytes <= SHORT_RECORD_BYTES_MAX;
+        self.short_record_streak =
+            if is_short { self.short_record_streak.saturating_add(1) } else { 0 };
+
+        let mut fill_bytes = 0;
+        if end >= self.current.allocated_bytes
+            && self.short_record_streak >= SHORT_RECORDS_BEFORE_FILL
+        {
+            self.current.allocated_bytes = (end + FILL_BYTES).min(self.journal.segment_bytes);
+            fill_bytes = self.current.allocated_bytes - end;
+        }
+
+        self.current.allocated_bytes = self.current.allocated_bytes.max(end);
+        fill_bytes
     }
 
     /// Writes a seal, without an fsync: a marker after the last record that shows that the record

@@ -358,6 +358,7 @@ impl OpenStore {
             reads: reads::ActiveReads::default(),
             index_file: Arc::new(IndexFile::new(self.scratch, shared.clone())),
         });
+
         let (queue, stopped) =
             Writer::start(spawn, shared.clone(), self.checkpointer, options.stamp);
         Store { shared, queue, stopped }

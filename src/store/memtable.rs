@@ -89,10 +89,15 @@ impl Memtable {
     pub(super) fn range(&self, table: Table, range: KeyRange, limit: usize) -> TableChanges {
         let (from, to) = range;
         let [mut newer, mut older] = [&self.active, &self.frozen].map(|changes| {
-            let rows = changes.get(&table).into_iter();
-            let rows = rows.flat_map(|rows| rows.range::<[u8], _>((from, Bound::Unbounded)));
-            rows.take_while(|(key, _)| is_below(to, key)).peekable()
+            changes
+                .get(&table)
+                .into_iter()
+                .flat_map(|rows| rows.range::<[u8], _>((from, Bound::Unbounded)))
+                .take_while(|(key, _)| is_below(to, key))
+                .peekable()
         });
+
+        // Merge the two in key order. If both have a key, the newer change wins.
         let mut found = Vec::new();
         let mut written = 0;
         while written < limit {
@@ -100,6 +105,7 @@ impl Memtable {
             let old = older.next_if(|(key, _)| next_new.is_none_or(|new| *key < new));
             let Some((key, value)) = old.or_else(|| newer.next()) else { break };
             older.next_if(|(old, _)| *old == key);
+
             written += usize::from(value.is_some());
             found.push((key.clone(), value.clone()));
         }

@@ -67,6 +67,7 @@ impl RebuildJob {
         if !is_current() {
             return Ok(false);
         }
+
         let mut is_outdated = false;
         let result = rows.commit(|transaction| {
             let (_, live) =
@@ -75,14 +76,17 @@ impl RebuildJob {
             if is_outdated {
                 return Err(redb::Error::Corrupted("more corrupt pages were found".to_owned()));
             }
+
             // This also forgets the target of copies, whose unused end may be referenced now.
             *checkpointer = Checkpointer::new(checkpointer.position, live);
             Ok(())
         });
+
         if is_outdated {
             return Ok(false);
         }
         result?;
+
         checkpointer.trim(&rows.journal)?;
         replace_latent_pages(rows)?;
         let is_done = is_current();
@@ -98,6 +102,7 @@ fn replace_latent_pages(rows: &Rows) -> Result<(), redb::Error> {
     if latent.is_empty() {
         return Ok(());
     }
+
     let mirrors = MIRRORED.map(|table| RowCopy::Mirror.definition(table));
     for table in Table::ALL.map(definition).into_iter().chain(mirrors) {
         let mut after = None;
@@ -108,6 +113,7 @@ fn replace_latent_pages(rows: &Rows) -> Result<(), redb::Error> {
             let batch = batch?;
             let Some((last, _)) = batch.last() else { break };
             after = Some(last.clone());
+
             rows.commit(|transaction| {
                 let mut target = transaction.open_table(table)?;
                 for (key, stored) in &batch {
@@ -117,6 +123,7 @@ fn replace_latent_pages(rows: &Rows) -> Result<(), redb::Error> {
             })?;
         }
     }
+
     rows.file.forget_latent_pages(&latent);
     tracing::warn!("rewrote corrupt pages from the cache; check the disk");
     rebuild::count_repair();
@@ -188,6 +195,7 @@ impl Store {
                 }
             }
         }
+
         CacheCheck::More { bytes: blocks * BLOCK_BYTES, next }
     }
 

@@ -317,10 +317,12 @@ impl PagedFile {
     fn read_verified(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
         self.read_unverified(offset, page)?;
         let mismatch = || io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch");
+
         let unwritten = self.pages.lock().unwritten.get(&offset).copied();
         if let Some(checksum) = unwritten {
             return checksum.verify(offset, page).then_some(()).ok_or_else(mismatch);
         }
+
         let mut verify = |copy| -> io::Result<PageChecksum> {
             let mut bytes = [0; CHECKSUM_BYTES];
             self.file.read(checksum_position(offset, copy), &mut bytes)?;
@@ -408,6 +410,7 @@ impl PagedFile {
                 _ => runs.push((file_offset, checksum.to_bytes().to_vec())),
             }
         }
+
         for (file_offset, run) in runs {
             self.file.write_mirrored(file_offset, &run)?;
         }
@@ -429,17 +432,20 @@ impl redb::StorageBackend for PagedFile {
             out.copy_from_slice(bytes.ok_or(io::ErrorKind::InvalidInput)?);
             return Ok(());
         }
+
         self.prefetch_group(offset);
         let Err(corrupt_page) = self.read_page(offset, out) else {
             self.cached.lock().insert(blocks(offset, out.len()));
             return Ok(());
         };
+
         let mut pages = self.pages.lock();
         pages.corrupt_count += usize::from(pages.latent.remove(&offset));
         drop(pages);
         // If this write fails, the next process will detect the page again.
         let _ = self.set_needs_rebuild(true);
-        // Unwinding a second time would abort the process.
+
+        // Unwinding a second time would abort the process, so return an error instead.
         if std::thread::panicking() {
             return Err(io::Error::other(corrupt_page));
         }
@@ -475,12 +481,15 @@ impl redb::StorageBackend for PagedFile {
             }
             return self.write_redb_header(data);
         }
+
         if offset == 0 || !offset.is_multiple_of(BLOCK_BYTES) {
             return Err(io::Error::other("redb attempted a write that is not page-aligned"));
         }
+
         let mut cached = self.cached.lock();
         split_page(offset, data.len())
             .try_for_each(|(file_offset, part)| self.file.write(file_offset, &data[part]))?;
+
         let checksum = PageChecksum::compute(offset, data);
         let mut pages = self.pages.lock();
         pages.unwritten.insert(offset, checksum);

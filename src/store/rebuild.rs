@@ -206,6 +206,7 @@ pub(super) fn walk(
         return Ok(vec![Gap::default()]);
     };
     let rows = rows?;
+
     let mut gaps = Vec::new();
     let mut open_gap = None::<Gap>;
     let mut from = Some(Vec::new());
@@ -218,17 +219,20 @@ pub(super) fn walk(
                 Ok(None) => break None,
                 Err(page) => break Some(page),
             };
+
             let key = key.value();
             gaps.extend(open_gap.take().map(|gap| Gap { before: Some(key.to_vec()), ..gap }));
             visit(key, stored.value())?;
             key.clone_into(last.get_or_insert_default());
         };
+
         if let Some(page) = corrupt_page {
             open_gap.get_or_insert_with(|| Gap { after: last.clone(), before: None });
             from =
                 first_key_after(&rows, last.as_deref().unwrap_or_default().max(&start[..]), page);
         }
     }
+
     gaps.extend(open_gap);
     Ok(gaps)
 }

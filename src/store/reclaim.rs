@@ -49,11 +49,13 @@ impl ReclaimStep {
     ) -> Option<Checkpointer> {
         let rows = &shared.rows;
         let space = &shared.space;
-        // A large stream is unavailable until its rows have been read.
+        // A large stream is unavailable until its rows have been read, so that counts as busy too.
         let is_busy = is_busy || rows.file.is_reading_ahead();
+
         space.refresh(Duration::ZERO);
         // Leave a segment for concurrent commits.
         let room_bytes = space.free_bytes().saturating_sub(rows.journal.segment_bytes);
+
         // Under load, checkpoints bound the unused space, and a partly empty segment is usually
         // about to be consumed.
         let should_evacuate = !is_busy || space.is_nearly_full();
@@ -64,6 +66,7 @@ impl ReclaimStep {
             let changes = Changes::from([(Table::Messages, messages)]);
             checkpointer = shared.checkpoint(checkpointer, &changes, Checkpoint::Direct)?;
         }
+
         if !has_more && checkpointer.may_need_compaction {
             checkpointer.may_need_compaction = is_busy;
             let slack_bytes = if is_busy { BUSY_SLACK_BYTES } else { IDLE_SLACK_BYTES };
@@ -72,6 +75,7 @@ impl ReclaimStep {
             rows.journal.file.ballast.refill(0);
             space.refresh(Duration::ZERO);
         }
+
         let _ = self.reply_tx.send(has_more);
         Some(checkpointer)
     }
@@ -100,6 +104,7 @@ fn are_small_and_intact(snapshot: &ReadTransaction, bytes_max: u64) -> Result<bo
     if names.len() > Table::ALL.len() + MIRRORED.len() {
         return Ok(false);
     }
+
     let mut tables = Vec::new();
     let mut bytes = 0;
     for name in &names {
@@ -107,6 +112,7 @@ fn are_small_and_intact(snapshot: &ReadTransaction, bytes_max: u64) -> Result<bo
         bytes += table.len()? * ROW_BYTES_MIN;
         tables.push(table);
     }
+
     for table in &tables {
         for entry in table.iter()? {
             let (key, stored) = entry?;

@@ -138,20 +138,52 @@ pub(super) fn write(
     let (index_end, payload_bytes) = section_sizes(changes);
     let size = (index_end + payload_bytes).next_multiple_of(PAGE_BYTES);
     let part_bytes = BUFFER_BYTES.max(index_end.next_multiple_of(PAGE_BYTES));
+
     record.clear();
     record.shrink_to(part_bytes);
     record.reserve_exact(size.min(part_bytes));
-    let put_len = |record: &mut Vec<u8>, len: usize| record.extend((len as u32).to_le_bytes());
+
+    write_header(record, id, number, index_end, payload_bytes);
+    write_index(record, changes);
+    let checksum = crc32c::crc32c(&record[4..]);
+    record[..4].copy_from_slice(&checksum.to_le_bytes());
+
+    let mut writer = RecordWriter { buffer: record, part_bytes, offset, write_at: &mut write_at };
+    for (key, value) in changes.get_mut(&Table::Messages).into_iter().flatten() {
+        let extent = match &*value {
+            Some(RowValue::Inline(tag, bytes)) => writer.push_payload(key, *tag, [&bytes[..]])?,
+            Some(RowValue::Spliced(tag, bytes)) => writer.push_payload(key, *tag, bytes.parts())?,
+            Some(RowValue::InJournal(_)) | None => continue,
+        };
+        *value = Some(RowValue::InJournal(extent));
+    }
+
+    writer.finish(offset + size as u64 + fill_bytes)
+}
+
+/// Appends a record's header, with zeros in place of the checksum.
+fn write_header(
+    record: &mut Vec<u8>,
+    id: &StoreId,
+    number: u64,
+    index_end: usize,
+    payload_bytes: usize,
+) {
     record.extend([0; 4]);
     record.extend(id);
     record.extend(number.to_le_bytes());
     put_len(record, index_end - HEADER_BYTES);
     put_len(record, payload_bytes);
-    for (table, rows) in &*changes {
+}
+
+/// Appends a record's index: the key of each row, with its value or the length of its payload.
+fn write_index(record: &mut Vec<u8>, changes: &Changes) {
+    for (table, rows) in changes {
         for (key, value) in rows {
             record.push(table.number());
             put_len(record, key.len());
             record.extend_from_slice(key);
+
             match value {
                 Some(RowValue::Inline(_, bytes)) if *table == Table::Messages => {
                     record.push(VALUE_IN_PAYLOADS);
@@ -171,18 +203,10 @@ pub(super) fn write(
             }
         }
     }
-    let checksum = crc32c::crc32c(&record[4..]);
-    record[..4].copy_from_slice(&checksum.to_le_bytes());
-    let mut writer = RecordWriter { buffer: record, part_bytes, offset, write_at: &mut write_at };
-    for (key, value) in changes.get_mut(&Table::Messages).into_iter().flatten() {
-        let extent = match &*value {
-            Some(RowValue::Inline(tag, bytes)) => writer.push_payload(key, *tag, [&bytes[..]])?,
-            Some(RowValue::Spliced(tag, bytes)) => writer.push_payload(key, *tag, bytes.parts())?,
-            Some(RowValue::InJournal(_)) | None => continue,
-        };
-        *value = Some(RowValue::InJournal(extent));
-    }
-    writer.finish(offset + size as u64 + fill_bytes)
+}
+
+fn put_len(record: &mut Vec<u8>, len: usize) {
+    record.extend((len as u32).to_le_bytes());
 }
 
 /// Reads the fields of a record in sequence.
@@ -221,6 +245,7 @@ pub(super) fn parse(
     let index_end = HEADER_BYTES + header.length()?;
     let payload_bytes = header.length()?;
     bytes.get(4..index_end).filter(|head| crc32c::crc32c(head) == checksum)?;
+
     let mut index = FieldReader(&bytes[HEADER_BYTES..index_end]);
     let mut payload_offset = index_end;
     let mut changes = Changes::new();
@@ -245,6 +270,7 @@ pub(super) fn parse(
         };
         changes.entry(table).or_default().insert(key.into(), value);
     }
+
     let bytes = (index_end + payload_bytes).next_multiple_of(PAGE_BYTES);
     Some(JournalRecord { number, changes, is_intact, bytes })
 }

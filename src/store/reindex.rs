@@ -78,9 +78,13 @@ impl SurvivingRows<'_> {
     /// Returns the surviving keys of a table that start with `prefix`.
     pub fn keys(&self, table: Table, prefix: &[u8]) -> Vec<Vec<u8>> {
         let entries = self.tables.get(&table).and_then(|rows| rows.range(prefix..).ok());
-        let entries = entries.into_iter().flatten().map_while(Result::ok);
-        let keys = entries.map(|(key, _)| key.value().to_vec());
-        keys.take_while(|key| key.starts_with(prefix)).collect()
+        entries
+            .into_iter()
+            .flatten()
+            .map_while(Result::ok)
+            .map(|(key, _)| key.value().to_vec())
+            .take_while(|key| key.starts_with(prefix))
+            .collect()
     }
 
     /// Returns whether a table may have lost a row whose key starts with `prefix`.
@@ -139,6 +143,7 @@ impl Reindexer<'_> {
         if corrupt_pointers.is_empty() && !has_lost_pages {
             return Ok(self.checkpointer.live.clone());
         }
+
         let intact = messages.len()? - corrupt_pointers.len() as u64;
         let others = self.tables_except(Table::Messages)?;
         let is_wanted = |key: &[u8]| {
@@ -146,10 +151,12 @@ impl Reindexer<'_> {
                 || (others.is_lost(Table::Messages, key)
                     && self.rows.index_rules.is_stored(&others, key))
         };
+
         self.restore_pointers(&mut messages, &is_wanted)?;
         if has_lost_pages {
             self.restore_inline_payloads(&mut messages, &is_wanted)?;
         }
+
         let damaged = self.original_len(Table::Messages)?.saturating_sub(intact);
         let restored = messages.len()? - intact;
         tracing::warn!(damaged, restored, "rebuilt the corrupt part of the message index");
@@ -192,7 +199,8 @@ impl Reindexer<'_> {
             let mut bytes = vec![0; len];
             retry_read(|| file.read_unverified(offset, &mut bytes)).ok().map(|()| bytes)
         };
-        // The search also finds the leaves that it writes.
+
+        // The search also finds the leaves that it writes, so each key is restored only once.
         let mut restored = BTreeSet::new();
         for offset in (BLOCK_BYTES..file.len()?).step_by(BLOCK_BYTES as usize) {
             let Ok(block) = retry_read(|| file.read_leaf_start(offset)) else { continue };
@@ -237,6 +245,7 @@ impl Reindexer<'_> {
                 }
             }
         }
+
         let original_len = self.original_len(Table::Pending)?;
         if pending.len()? != original_len {
             let deleted = self.deleted_in_journal(&pending)?;
@@ -250,6 +259,7 @@ impl Reindexer<'_> {
                 return Ok(());
             }
         }
+
         self.lost_in(Table::Pending).try_for_each(|range| mark_verified(&mut pending, range))
     }
 
@@ -259,6 +269,7 @@ impl Reindexer<'_> {
         for segment in self.checkpointer.used_segments() {
             let mut records = self.rows.journal.surviving_records(segment)?;
             records.retain(|record| record.number < self.checkpointer.position.next_record);
+
             let changes = records.iter().filter_map(|record| record.changes.get(&Table::Pending));
             for (key, value) in changes.flatten() {
                 if value.is_none()

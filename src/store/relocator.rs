@@ -64,6 +64,7 @@ impl<'a> Relocator<'a> {
             }
         };
         let Some(VerifiedValue::Inline(tag, bytes)) = value else { return Ok(()) };
+
         let size = record::message_bytes(key, HEADER_BYTES + bytes.len());
         let value = Some(RowValue::Inline(tag, bytes.into()));
         if size > self.journal.segment_bytes / 8 {
@@ -72,6 +73,7 @@ impl<'a> Relocator<'a> {
             self.moved.insert(key.into(), value);
             return Ok(());
         }
+
         if self.pending_bytes >= RECORD_BYTES || !self.fits(size) {
             self.flush()?;
         }
@@ -81,6 +83,7 @@ impl<'a> Relocator<'a> {
             self.used.insert(segment);
             *self.target = Some(Target { segment, written_bytes: 0 });
         }
+
         self.pending.insert(key.into(), value);
         self.pending_bytes += size;
         Ok(())

@@ -56,13 +56,15 @@ pub(super) fn read_journal_rows(
         || OpenError::Corrupt("its journal metadata is missing or malformed".to_owned());
     let position =
         own_rows.get(JOURNAL_KEY).and_then(|row| postcard::from_bytes(value_bytes(row)?).ok());
+
     let live = own_rows
         .iter()
-        .filter_map(|(key, value)| Some((key.strip_prefix(SEGMENT_KEY_PREFIX)?, value)));
-    let live = live.map(|(segment, value)| {
-        let bytes = u64::from_le_bytes(value_bytes(value)?.try_into().ok()?);
-        Some((SegmentNumber::from_be_bytes(segment.try_into().ok()?), bytes))
-    });
+        .filter_map(|(key, value)| Some((key.strip_prefix(SEGMENT_KEY_PREFIX)?, value)))
+        .map(|(segment, value)| {
+            let bytes = u64::from_le_bytes(value_bytes(value)?.try_into().ok()?);
+            Some((SegmentNumber::from_be_bytes(segment.try_into().ok()?), bytes))
+        });
+
     position.zip(live.collect()).ok_or_else(malformed)
 }
 
@@ -80,14 +82,17 @@ pub(super) fn reset_if_uninitialized(file: &GuardedFile) -> Result<(), OpenError
     if len == 0 || len > UNINITIALIZED_BYTES_MAX {
         return Ok(());
     }
+
     let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
+
     // Check the magic number before reading the whole file, so that a bad sector later in a valid
     // file does not fail the open.
     let magic = &mut bytes[..MAGIC_BYTES.min(len as usize)];
     if file.read(0, magic).is_err() || !is_zero(magic) {
         return Ok(());
     }
+
     file.read(0, &mut bytes)?;
     if is_zero(bytes.get(HEADERS_BYTES as usize..).unwrap_or_default()) {
         file.set_len(0)?;
@@ -107,10 +112,12 @@ pub(super) fn ensure_tables(
         Ok(database.begin_read()?.list_tables()?.map(|table| table.name().to_owned()).collect())
     };
     let names = names().map_err(open_error)?;
+
     if names.is_empty() {
         if !Journal::is_unused(journal)? {
             return Err(OpenError::Incomplete("its tables are missing"));
         }
+
         // The id affects only the bytes on disk, so simulations do not need to seed it.
         let id = (&SystemRng as &dyn Rng).bytes();
         // Create the journal first. Until the tables exist, the next startup recreates both.
@@ -119,6 +126,7 @@ pub(super) fn ensure_tables(
         let position = JournalPosition { id, segment_bytes, next_record: 1, open: [0, 1] };
         return create_tables(database, &position).map_err(open_error);
     }
+
     let exists = |table: &&Table| names.iter().any(|name| name == table.name());
     match Table::ALL.iter().filter(exists).count() {
         0 => Err(OpenError::NotAStore("it has none of the expected tables".to_owned())),

@@ -152,6 +152,7 @@ pub(super) fn merge<T: RowView>(
     if recent.is_empty() {
         return Ok(scanned);
     }
+
     let mut scanned = scanned.into_iter().peekable();
     let mut recent = recent.into_iter().filter_map(|(key, value)| Some((key, value?))).peekable();
     let mut merged = Vec::new();
@@ -167,6 +168,7 @@ pub(super) fn merge<T: RowView>(
                 (key.to_vec(), row)
             }
         };
+
         intact += usize::from(row.is_ok());
         merged.push((key, row));
     }

@@ -105,6 +105,7 @@ impl Space {
         let waiting = AtomicUsize::new(0);
         let full_until_ms = AtomicU64::new(0);
         let index_bytes = AtomicU64::new(0);
+
         Self {
             query_free,
             reserve_bytes,
@@ -153,6 +154,7 @@ impl Space {
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, try_add)
             .map_err(|_| NoSpace::QueueFull)?;
         let admission = Admission { space: self.clone(), bytes, flush: Flush::Now };
+
         let queued_bytes = (before + bytes) as u64;
         let required_bytes = match class {
             // Account for the queued bytes and for the batch that is being written.
@@ -166,6 +168,7 @@ impl Space {
             }
             WriteClass::Reserve => return Ok(admission),
         };
+
         self.refresh(IDLE_REFRESH_INTERVAL);
         if self.free_bytes() < required_bytes { Err(NoSpace::DiskFull) } else { Ok(admission) }
     }

@@ -50,6 +50,7 @@ impl Store {
             // The row is corrupt or in the journal, which can only be read under the store's locks.
             _ => self.get(table, key)?.map_or(Ok(()), |row| visit(key, &row.bytes)),
         };
+
         let mut batch = RowBatch::default();
         let mut from = Bound::Included(first.to_vec());
         loop {
@@ -57,6 +58,9 @@ impl Store {
             let read = self.shared.reads.start();
             let recent = self.shared.rows.fill_batch(table, range, &mut batch)?;
             drop(read);
+
+            // Merge the memtable's rows into the batch. They replace or remove rows with the same
+            // key.
             let mut written = recent
                 .iter()
                 .filter_map(|(key, value)| Some((&key[..], RowValue::as_verified(value.as_ref()?))))
@@ -71,6 +75,7 @@ impl Store {
                 }
             }
             written.try_for_each(|(key, value)| emit(key, Some(value)))?;
+
             let Some(cutoff) = batch.cutoff() else { return Ok(()) };
             from = Bound::Excluded(cutoff.to_vec());
             batch.bytes.clear();

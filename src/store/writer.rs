@@ -282,6 +282,7 @@ impl Writer {
         let (commands, queue) = queue();
         let (jobs, mut job_rx) = mpsc::unbounded_channel::<CheckpointJob>();
         let (_stopped, stopped) = watch::channel(());
+
         let writer = Self {
             appender: Appender::new(shared.rows.journal.clone(), &checkpointer.position),
             header: Header { id: checkpointer.position.id, level: shared.format.current() },
@@ -297,6 +298,7 @@ impl Writer {
             jobs,
             _stopped,
         };
+
         spawn.dedicated("store-writer", Box::pin(writer.run()));
         let checkpoints = async move {
             while let Some(job) = job_rx.recv().await {
@@ -304,6 +306,7 @@ impl Writer {
             }
         };
         spawn.dedicated("store-tables", Box::pin(checkpoints));
+
         (commands, stopped)
     }
 
@@ -332,11 +335,13 @@ impl Writer {
             Some(deferred) => batch.push(deferred),
             None => self.queue.wait().await?,
         }
+
         if self.is_contended {
             // Yield so that threads waiting for a core can join this commit. This is done only
             // under contention, so that a single submitter does not wait for unrelated threads.
             std::thread::yield_now();
         }
+
         // Cap batches at a quarter of a segment. This packs segments well, and ensures that only a
         // single oversized submission can exceed a segment.
         let bytes_max = COMMIT_BYTES_MAX.min(self.shared.rows.journal.segment_bytes as usize / 4);
@@ -348,6 +353,7 @@ impl Writer {
             }
             batch.push(next);
         }
+
         self.is_contended = batch.submissions.len() > 1;
         Some(())
     }
@@ -355,24 +361,25 @@ impl Writer {
     fn handle_command(&mut self, command: WriterCommand) -> Option<Submission> {
         match command {
             WriterCommand::Submit(submission) => return Some(submission),
+
             WriterCommand::Sweep(step) => {
                 self.enqueue_job(move |shared, checkpointer| shared.sweep(checkpointer, step));
             }
-            WriterCommand::Rebuild(job) => {
-                self.enqueue_job(move |shared, mut checkpointer| {
-                    job.run(&shared.rows, &mut checkpointer)
-                        .inspect_err(|reason| shared.fail(reason))
-                        .ok()
-                        .map(|()| checkpointer)
-                });
-            }
+            WriterCommand::Rebuild(job) => self.enqueue_job(move |shared, mut checkpointer| {
+                let result = job.run(&shared.rows, &mut checkpointer);
+                result.inspect_err(|reason| shared.fail(reason)).ok().map(|()| checkpointer)
+            }),
+
             WriterCommand::CheckpointRemovals => {
                 self.segment.is_space_wanted = self.segment.frees_space;
             }
             WriterCommand::Reclaim(step) => {
                 let is_busy = std::mem::take(&mut self.is_busy);
-                self.enqueue_job(move |shared, it| step.run(shared, it, is_busy));
+                self.enqueue_job(move |shared, checkpointer| {
+                    step.run(shared, checkpointer, is_busy)
+                });
             }
+
             WriterCommand::RepairHeader => {
                 if let Err(error) = self.header.update(&self.shared.rows.journal.file) {
                     self.shared.fail(&error.to_string());
@@ -382,6 +389,7 @@ impl Writer {
                 let result = catch_panic(|| mirror::restore_rows(&shared.rows));
                 result.inspect_err(|reason| shared.fail(reason)).ok().map(|()| checkpointer)
             }),
+
             WriterCommand::Close => self.queue.close(),
         }
         None
@@ -393,6 +401,7 @@ impl Writer {
         let file = &self.shared.rows.journal.file;
         let level = self.shared.format.current();
         self.header.raise(file, level).map_err(|error| error.to_string())?;
+
         let mut number = self.shared.last_commit.load(Ordering::Acquire);
         if batch.rows > 0 {
             number += 1;
@@ -406,9 +415,11 @@ impl Writer {
                 self.shared.last_external_commit.store(number, Ordering::Release);
             }
         }
+
         if self.deferred.is_none() && self.queue.is_idle() {
             self.appender.seal().map_err(|error| error.to_string())?;
         }
+
         batch.resolve(number);
         if self.segment.is_due(&self.shared.space) {
             self.rotate_segment().await?;
@@ -423,6 +434,8 @@ impl Writer {
             self.is_busy = true;
             self.rotate_segment().await?;
         }
+
+        // A commit that does not fit in an empty segment bypasses the journal.
         if !self.appender.fits(bytes) {
             let checkpointer = self.drain_journal().await?;
             let mut changes = std::mem::take(changes);
@@ -431,6 +444,7 @@ impl Writer {
             self.checkpointer = ready_checkpointer(checkpointer.ok_or(CHECKPOINT_FAILED)?);
             return Ok(());
         }
+
         catch_panic(|| self.appender.append(changes))?;
         let mut messages = changes.get(&Table::Messages).into_iter().flatten();
         self.segment.frees_space |= messages.any(|(_, value)| value.is_none());
@@ -452,10 +466,12 @@ impl Writer {
         if self.appender.is_empty() {
             return Ok(());
         }
+
         // Wait for the previous checkpoint. It durably selects the next segment, and waits until no
         // read uses that segment's old payloads.
         let checkpointer = self.take_checkpointer().await?;
         self.appender.switch(checkpointer.position.open[1]);
+
         let kind = Checkpoint::SegmentEnd {
             next_record: self.appender.next_record(),
             room_bytes: self.shared.space.free_bytes().saturating_sub(CHECKPOINT_BYTES_MAX),

@@ -43,14 +43,17 @@ impl Slots {
             Some((_, number)) => *number,
             None => self.open_chunk(slot_bytes)?,
         };
+
         let chunk = &mut self.chunks[number];
         let word = chunk.bitmap.iter().take_while(|word| **word == u64::MAX).count();
         let bit = chunk.bitmap[word].trailing_ones();
         chunk.bitmap[word] |= 1 << bit;
+
         chunk.page_count += 1;
         if chunk.page_count == CHUNK_BYTES / slot_bytes {
             self.partial.remove(&(slot_bytes, number));
         }
+
         let slot = word as u64 * 64 + u64::from(bit);
         Some(number as u64 * CHUNK_BYTES + slot * slot_bytes)
     }
@@ -81,6 +84,7 @@ impl Slots {
         let word = &mut chunk.bitmap[(slot / 64) as usize];
         assert_ne!(*word & mask, 0, "an index page was freed twice");
         *word &= !mask;
+
         chunk.page_count -= 1;
         if chunk.page_count > 0 {
             self.partial.insert((chunk.slot_bytes, number));
