@@ -77,6 +77,7 @@ impl ServiceClock {
     pub fn resume(clock: Arc<dyn Clock>, last: Option<ServiceStamp>) -> Self {
         let boottime_ms = clock.boottime_ms();
         let kernel_boot_id = clock.kernel_boot_id();
+
         let mut resumed_ms = 0;
         let service_ms = match last {
             Some(s) if s.kernel_boot_id == kernel_boot_id && boottime_ms >= s.boottime_ms => {
@@ -88,6 +89,7 @@ impl ServiceClock {
             }
             None => 0,
         };
+
         let offset = service_ms.wrapping_sub(boottime_ms);
         Self { clock, kernel_boot_id, offset, floor_ms: AtomicU64::new(service_ms), resumed_ms }
     }

@@ -74,6 +74,7 @@ impl Connections {
     pub fn admit(&self, address: IpAddr, is_proxy: bool) -> Option<ConnectionPermit> {
         let network = network_of(address);
         let mut table = self.lock();
+
         let network_count = table.by_network.get(&network).map_or(0, BTreeMap::len);
         if !is_fair(table.capacity, table.count, if is_proxy { 0 } else { network_count }, 1) {
             // Evict one of this address's connections. If it has none, pick the address with the
@@ -83,8 +84,10 @@ impl Connections {
             let victim = if network_count > 0 { network } else { *largest()?.0 };
             table.evict_from(victim, None)?;
         }
+
         let state = Mutex::new((0, Instant::now()));
         let activity = Arc::new(Activity { evicted: CancellationToken::new(), state });
+
         table.last_id += 1;
         table.count += 1;
         let id = table.last_id;

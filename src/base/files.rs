@@ -48,10 +48,13 @@ fn write_and_rename(
             .open(&temp_path)?;
         file.write_all(bytes)?;
         sync(&file)?;
+
         fs::rename(&temp_path, path)?;
-        // The parent of a bare file name is the empty path, which cannot be opened.
+        // The parent of a bare file name is the empty path, which cannot be opened, so open `.`
+        // beside the file.
         sync(&File::open(path.with_file_name("."))?)
     })();
+
     result
         .inspect_err(|_| drop(fs::remove_file(&temp_path)))
         .map_err(|error| FileError { path: path.to_owned(), error })

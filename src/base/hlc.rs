@@ -105,6 +105,7 @@ impl HlcClock {
         let last = &mut self.state.lock().last;
         // Read the clock under the lock, or a stalled thread would see a jump that never happened.
         let wall = self.clock.wall_ms();
+
         let ahead_ms = last.wall_ms.saturating_sub(wall);
         if ahead_ms > limits::HLC_SKEW_MS_MAX {
             tracing::warn!(ahead_ms, "wall clock jumped backwards; messages may be reordered");
@@ -116,6 +117,7 @@ impl HlcClock {
                 Time { logical: last.logical + 1, ..*last }
             };
         }
+
         self.stamp(*last)
     }
 

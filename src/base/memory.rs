@@ -100,6 +100,7 @@ impl MemoryPlan {
         let limit = limit.unwrap_or(usize::MAX).max(LIMIT_BYTES_MIN);
         let available = ((limit - BASELINE_BYTES) / 8 * 5).max(64 << 20);
         let budget_bytes = MEMORY_BUDGET_BYTES_MAX.min(limit / 8);
+
         Self {
             users: USER_POOL_BYTES_MAX.min(available / 2),
             anonymous: ANONYMOUS_POOL_BYTES_MAX.min(available / 16),

@@ -162,13 +162,16 @@ impl TaskRunner {
                 Some(latest) if latest > earliest => {
                     _ = timeout_at(now + latest, task.event()).await;
                 }
-                // A task that is always due must not monopolize its thread.
+                // A task that is always due must not monopolize its thread, so it yields now and
+                // then.
                 Some(_) => tokio::task::consume_budget().await,
             }
+
             let token = task.moves_messages().then(|| self.delay_stop());
             if matches!(token, Some(None)) {
                 return;
             }
+
             status.start_step();
             let step = task.step().await;
             next = step.next;

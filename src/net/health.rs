@@ -142,9 +142,11 @@ impl HealthTracker {
     pub fn set(&self, issue: HealthIssue, is_present: bool) {
         // A node has no address for itself, so one stray call would make it unreachable forever. It
         // would then leave its streams to other replicas, which still expect it to dispatch them.
+        // Ignore such a call.
         if issue == HealthIssue::Unreachable(self.local_node) {
             return;
         }
+
         let key = (self.local_node, issue);
         self.health.send_if_modified(|ClusterHealth(issues)| {
             let was_present = issues.contains_key(&key);

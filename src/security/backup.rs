@@ -89,13 +89,15 @@ impl<W: Write> Writer<W> {
     /// Fails if the write fails or the cost is out of range.
     pub fn new(mut output: W, passphrase: &str, cost_log2: u8, rng: &dyn Rng) -> io::Result<Self> {
         let salt = rng.bytes::<SALT_BYTES>();
-        let key = FileKey::derive(passphrase, cost_log2, &salt);
-        let key = key.ok_or_else(|| io::Error::other("the scrypt cost is out of range"))?;
+        let key = FileKey::derive(passphrase, cost_log2, &salt)
+            .ok_or_else(|| io::Error::other("the scrypt cost is out of range"))?;
+
         let parameters = [MAGIC.as_slice(), &[VERSION, cost_log2], &salt].concat();
         let mut header = parameters.clone();
         ciphers::encrypt_into(&key.cipher(0), &NONCE, &parameters, &[], &mut header);
         let checksum = sha256(&header);
         header.extend_from_slice(&checksum[..CHECKSUM_BYTES]);
+
         output.write_all(&header)?;
         Ok(Self { output, key, number: 0 })
     }
@@ -117,8 +119,11 @@ impl<W: Write> Writer<W> {
     }
 
     fn write_chunk(&mut self, plaintext: &[u8], is_last: bool) -> io::Result<()> {
-        let length = Some(plaintext.len() + TAG_BYTES).filter(|it| *it <= CHUNK_BYTES_MAX);
-        let length = length.ok_or_else(|| io::Error::other("a chunk is too large"))?;
+        let length = plaintext.len() + TAG_BYTES;
+        if length > CHUNK_BYTES_MAX {
+            return Err(io::Error::other("a chunk is too large"));
+        }
+
         let prefix = [[u8::from(is_last)].as_slice(), &(length as u32).to_be_bytes()].concat();
         let mut chunk = prefix.clone();
         self.number += 1;
@@ -150,21 +155,25 @@ impl<R: Read> Reader<R> {
         if header.len() < HEADER_BYTES {
             return Err(ReadError::Truncated);
         }
+
         let (fields, checksum) = header.split_at(HEADER_BYTES - CHECKSUM_BYTES);
         // A later version must keep the checksum here, so that it is not reported as damage.
         if sha256(fields)[..CHECKSUM_BYTES] != *checksum {
             return Err(ReadError::Damaged(0));
         }
+
         let (parameters, key_check) = fields.split_at(PARAMETERS_BYTES);
         let version = header[MAGIC.len()];
         let cost_log2 = header[MAGIC.len() + 1];
         if version != VERSION {
             return Err(ReadError::UnknownVersion(version));
         }
-        let key = FileKey::derive(passphrase, cost_log2, &parameters[MAGIC.len() + 2..]);
-        let key = key.ok_or(ReadError::Damaged(0))?;
+
+        let key = FileKey::derive(passphrase, cost_log2, &parameters[MAGIC.len() + 2..])
+            .ok_or(ReadError::Damaged(0))?;
         ciphers::decrypt(&key.cipher(0), &NONCE, parameters, key_check)
             .ok_or(ReadError::WrongPassphrase)?;
+
         Ok(Self { input, key, number: 0, offset: HEADER_BYTES as u64, is_finished: false })
     }
 
@@ -181,6 +190,7 @@ impl<R: Read> Reader<R> {
         if self.is_finished {
             return Ok(None);
         }
+
         let prefix = read_up_to(&mut self.input, PREFIX_BYTES)?;
         let [is_last, length @ ..] =
             <[u8; PREFIX_BYTES]>::try_from(prefix.as_slice()).map_err(|_| ReadError::Truncated)?;
@@ -188,18 +198,23 @@ impl<R: Read> Reader<R> {
         if length > CHUNK_BYTES_MAX {
             return Err(ReadError::Damaged(self.offset));
         }
+
         let ciphertext = read_up_to(&mut self.input, length)?;
         if ciphertext.len() < length {
             return Err(ReadError::Truncated);
         }
+
         self.number += 1;
         let plaintext =
-            ciphers::decrypt(&self.key.cipher(self.number), &NONCE, &prefix, &ciphertext);
-        let plaintext = plaintext.ok_or(ReadError::Damaged(self.offset))?;
+            ciphers::decrypt(&self.key.cipher(self.number), &NONCE, &prefix, &ciphertext)
+                .ok_or(ReadError::Damaged(self.offset))?;
         self.offset += (PREFIX_BYTES + length) as u64;
+
         if is_last == 0 {
             return Ok(Some(plaintext));
         }
+
+        // Nothing may follow the last chunk.
         self.is_finished = read_up_to(&mut self.input, 1)?.is_empty();
         if self.is_finished { Ok(None) } else { Err(ReadError::Damaged(self.offset)) }
     }

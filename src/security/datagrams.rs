@@ -71,11 +71,13 @@ impl DatagramCipher {
         let counter = self.counter;
         self.counter += 1;
         let header = write_header(self.keys.id().0, self.local, counter);
+
         let epoch = epoch_of(counter);
         let cipher = match self.cipher.take().filter(|(cached_epoch, _)| *cached_epoch == epoch) {
             Some((_, cipher)) => cipher,
             None => derive_cipher(&self.keys.first().gossip, self.local, epoch),
         };
+
         let mut bytes = Vec::with_capacity(DATAGRAM_OVERHEAD_BYTES + plaintext.len());
         bytes.extend_from_slice(&header);
         ciphers::encrypt_into(
@@ -85,6 +87,7 @@ impl DatagramCipher {
             plaintext,
             &mut bytes,
         );
+
         self.cipher = Some((epoch, cipher));
         bytes
     }
@@ -98,15 +101,18 @@ impl DatagramCipher {
         if sender == self.local {
             return None;
         }
+
         let epoch = epoch_of(counter);
         let state = self.senders.get(&sender).filter(|state| state.epoch == epoch);
         if state.is_some_and(|state| state.is_replay(counter)) {
             return None;
         }
+
         let new_cipher = state.is_none().then(|| derive_cipher(key, sender, epoch));
         let cipher = new_cipher.as_ref().or(state.map(|state| &state.cipher))?;
         let plaintext =
             ciphers::decrypt(cipher, &nonce_of(counter), &associated_data(header), ciphertext)?;
+
         // Record the sender only after authentication, so that forged headers cannot evict real
         // senders.
         self.record_datagram(sender, epoch, counter, new_cipher)?;
@@ -124,6 +130,7 @@ impl DatagramCipher {
     ) -> Option<()> {
         self.received += 1;
         let last_seen = self.received;
+
         if let Some(cipher) = new_cipher {
             let (highest, seen) = match self.senders.get(&sender) {
                 // A known sender has switched subkeys.
@@ -131,13 +138,18 @@ impl DatagramCipher {
                 Some(state) => (state.highest, state.seen),
                 None => (counter, 0),
             };
+
             if self.senders.len() >= SENDERS_MAX && !self.senders.contains_key(&sender) {
-                let oldest = self.senders.iter().min_by_key(|(_, state)| state.last_seen);
-                let oldest = oldest.map(|(sender, _)| *sender)?;
+                let oldest = self
+                    .senders
+                    .iter()
+                    .min_by_key(|(_, state)| state.last_seen)
+                    .map(|(sender, _)| *sender)?;
                 self.senders.remove(&oldest);
             }
             self.senders.insert(sender, VerifiedSender { cipher, epoch, highest, seen, last_seen });
         }
+
         let state = self.senders.get_mut(&sender)?;
         state.last_seen = last_seen;
         state.mark_seen(counter);

@@ -118,13 +118,16 @@ impl Passwords {
         password: &str,
         work: impl FnOnce(&[u8]) -> T + Send + 'static,
     ) -> Result<T, HashQueueFull> {
-        let admitted = Arc::clone(&self.admitted);
-        let admitted = admitted.try_acquire_owned().map_err(|_| HashQueueFull)?;
-        let running = Arc::clone(&self.running).acquire_owned().await;
-        let running = running.expect("this semaphore is never closed");
+        let admitted = Arc::clone(&self.admitted).try_acquire_owned().map_err(|_| HashQueueFull)?;
+        let running = Arc::clone(&self.running)
+            .acquire_owned()
+            .await
+            .expect("this semaphore is never closed");
+
         let password = normalize(password);
         self.hash_count.fetch_add(1, Ordering::Relaxed);
         metrics::counter!("tertulia_password_hashes_total").increment(1);
+
         let work = move || {
             let _permits = (admitted, running);
             work(password.as_bytes())
@@ -161,6 +164,7 @@ fn is_supported(hash: &PasswordHash) -> bool {
     else {
         return false;
     };
+
     let memory = 1u64
         .checked_shl(cost_log2)
         .and_then(|blocks| blocks.checked_mul(128 * u64::from(block_size)));

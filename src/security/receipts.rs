@@ -75,6 +75,7 @@ impl ReceiptCipher {
             "a receipt of {} bytes exceeds the size limit",
             plaintext.len()
         );
+
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
         let id = SubkeyId {
             secret: self.keys.id(),
@@ -88,6 +89,7 @@ impl ReceiptCipher {
             self.subkeys.insert(id, Arc::clone(&cipher));
             cipher
         });
+
         let header = write_header(id, counter);
         let mut bytes = Vec::with_capacity(HEADER_BYTES + plaintext.len() + TAG_BYTES);
         bytes.extend_from_slice(&header);
@@ -107,16 +109,19 @@ impl ReceiptCipher {
         if text.len() > RECEIPT_CHARS_MAX {
             return None;
         }
+
         let mut buffer = [0_u8; RECEIPT_CHARS_MAX];
         let len = URL_SAFE_NO_PAD.decode_slice(text, &mut buffer).ok()?;
         let (header, ciphertext) = buffer[..len].split_first_chunk::<HEADER_BYTES>()?;
         let (id, counter) = read_header(header)?;
+
         let decrypt = |cipher: &Aes256Gcm| {
             ciphers::decrypt(cipher, &nonce_of(counter), &associated_data(header), ciphertext)
         };
         if let Some(cipher) = self.subkeys.get(&id) {
             return decrypt(&cipher);
         }
+
         let cipher = Self::derive_cipher(self.keys.find(id.secret)?, id);
         let plaintext = decrypt(&cipher)?;
         // Cache the subkey only after authentication, so that forged headers cannot evict subkeys
@@ -158,6 +163,7 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(SubkeyId, u64)> {
     let (&FORMAT, fields) = header.split_first()? else {
         return None;
     };
+
     let (secret, fields) = fields.split_first_chunk::<4>()?;
     let mut fields =
         fields.chunks_exact(8).filter_map(|field| field.try_into().ok().map(u64::from_be_bytes));
@@ -165,6 +171,7 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(SubkeyId, u64)> {
     let incarnation = fields.next()?;
     let salt = fields.next()?;
     let counter = fields.next()?;
+
     let id = SubkeyId {
         secret: SecretId(u32::from_be_bytes(*secret)),
         node: NodeId(node),

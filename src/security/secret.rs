@@ -82,6 +82,7 @@ impl ClusterSecret {
             count if count > SECRETS_MAX => return Err(SecretError::TooMany { count }),
             _ => {}
         }
+
         let mut list = Self(Vec::new());
         for (index, entry) in entries.iter().enumerate() {
             list.push(entry).map_err(|error| match entries.len() {

@@ -180,6 +180,7 @@ fn build_ca(
 ) -> (Issuer<'static, CaKey>, rcgen::Certificate) {
     let key = CaKey::new(&secret_key_from(bytes));
     let mut params = CertificateParams::default();
+
     // The serial number covers the constraints, because browsers reject different certificates with
     // the same issuer and serial number.
     let mut content = key.public.clone();
@@ -193,11 +194,13 @@ fn build_ca(
         NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() }
     });
     params.serial_number = Some(serial_number(&content));
+
     params.distinguished_name = distinguished_name(name);
     params.not_before = date_time_ymd(2020, 1, 1);
     params.not_after = date_time_ymd(2070, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+
     let certificate =
         params.self_signed(&key).expect("signing a fixed certificate needs no entropy or I/O");
     (Issuer::new(params, key), certificate)
@@ -299,6 +302,7 @@ fn alternative_names(hosts: &[String]) -> Result<Vec<SanType>, TlsError> {
                 SanType::DnsName(host.as_str().try_into().map_err(|_| invalid())?)
             }
         };
+
         if !names.contains(&name) {
             names.push(name);
         }

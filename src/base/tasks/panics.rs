@@ -167,6 +167,7 @@ impl TaskRunner {
         if is_interruption(panic) {
             return BACKOFF.clone().next_delay(&*self.rng);
         }
+
         let reason = describe(panic);
         let stream = object.map(tracing::field::display);
         tracing::error!(task, stream, reason, "a task panicked; report this as a bug");
@@ -174,6 +175,7 @@ impl TaskRunner {
         if panic.is::<PoisonedState>() {
             self.failed.cancel();
         }
+
         let now = Instant::now();
         let mut panics = self.panics.lock();
         if let Some(registration) = self.tasks.lock().get(task) {
@@ -181,11 +183,14 @@ impl TaskRunner {
             let error = format!("panicked{place}: {reason}");
             registration.status.record_panic(error, object.is_some());
         }
+
+        // Forget old streaks, so that only recent panics lengthen the backoff.
         panics.last_at = Some(now);
         panics.streaks.retain(|_, streaks| {
-            streaks.retain(|_, it| it.is_recent());
+            streaks.retain(|_, streak| streak.is_recent());
             !streaks.is_empty()
         });
+
         let streaks = panics.streaks.entry(task.to_owned()).or_default();
         let mut backoff = streaks.get(&object).map_or(BACKOFF, |it| it.backoff.clone());
         let delay = backoff.next_delay(&*self.rng);

@@ -35,8 +35,9 @@ pub(super) struct Status {
 
 impl Status {
     pub(super) fn new(name: &str) -> Self {
-        // An alert sees the first increase only if the series already exists.
+        // An alert sees the first increase only if the series already exists, so create it now.
         panics::counter(name).increment(0);
+
         #[cfg(any(test, feature = "checks"))]
         let injected_panic = tokio::sync::Notify::new();
         // This also reaches the tasks that end before a test could find them.
@@ -44,6 +45,7 @@ impl Status {
         if std::env::var_os("TEST_TASK_PANICS").is_some() {
             injected_panic.notify_one();
         }
+
         Self {
             name: name.to_owned(),
             state: Mutex::default(),

@@ -53,24 +53,33 @@ impl Reassembler {
         if count == 1 {
             return Some(payload.to_vec());
         }
+
         let key = (sender, u32::from_be_bytes([a, b, c, d]));
         if !self.partial.contains_key(&key) {
-            if self.arrival_order.len() >= limits::PARTIAL_MESSAGES_MAX
-                && let Some(oldest) = self.arrival_order.pop_front()
-            {
-                self.partial.remove(&oldest);
-            }
-            self.arrival_order.push_back(key);
-            self.partial.insert(key, vec![None; usize::from(count)]);
+            self.start_message(key, count);
         }
+
         let payloads = self.partial.get_mut(&key)?;
         *payloads.get_mut(usize::from(index))? = Some(payload.to_vec());
         if payloads.len() != usize::from(count) || payloads.iter().any(Option::is_none) {
             return None;
         }
+
         self.arrival_order.retain(|other| *other != key);
         let payloads = self.partial.remove(&key)?;
         Some(payloads.into_iter().flatten().flatten().collect())
+    }
+
+    /// Makes room for a message of `count` fragments, evicting the oldest message if necessary.
+    fn start_message(&mut self, key: MessageKey, count: u8) {
+        if self.arrival_order.len() >= limits::PARTIAL_MESSAGES_MAX
+            && let Some(oldest) = self.arrival_order.pop_front()
+        {
+            self.partial.remove(&oldest);
+        }
+
+        self.arrival_order.push_back(key);
+        self.partial.insert(key, vec![None; usize::from(count)]);
     }
 }
 

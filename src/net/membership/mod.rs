@@ -279,6 +279,7 @@ impl GossipMonitor {
         let mut ticker = tokio::time::interval(limits::GOSSIP_INTERVAL);
         loop {
             ticker.tick().await;
+
             let LocalStatus { records, health, secrets, usage } = (self.status)();
             let entries = [
                 (RECORDS_KEY, to_hex(records)),
@@ -286,6 +287,7 @@ impl GossipMonitor {
                 (SECRETS_KEY, secrets.encode()),
                 (USAGE_KEY, usage.encode()),
             ];
+
             let update = self.handle.with_chitchat(|chitchat| {
                 for (key, value) in &entries {
                     if chitchat.self_node_state().get(key) != Some(value) {
@@ -298,10 +300,12 @@ impl GossipMonitor {
             else {
                 return;
             };
+
             let alive = snapshot.values().filter(|member| member.is_alive).count();
             metrics::gauge!("tertulia_members", "state" => "alive").set(alive as f64);
             metrics::gauge!("tertulia_members", "state" => "gone")
                 .set((snapshot.len() - alive) as f64);
+
             self.members_tx.send_if_modified(|current| {
                 let has_changed = *current != snapshot;
                 *current = snapshot;

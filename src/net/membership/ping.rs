@@ -49,10 +49,12 @@ pub async fn ping(
         let nonce: [u8; 8] = rng.bytes();
         let mut request = [PING_HEADER, &nonce].concat();
         request.resize(PING_BYTES, 0);
+
         let exchange = async {
             let sent_at = Instant::now();
             let sent_ms = clock.wall_ms();
             socket.send(&cipher.encrypt(&request), to).await?;
+
             loop {
                 let (len, _) = socket.receive(&mut buffer).await?;
                 let reply = cipher.decrypt(&buffer[..len]);
@@ -63,6 +65,7 @@ pub async fn ping(
                 }
             }
         };
+
         if let Ok(result) = tokio::time::timeout(ATTEMPT_TIMEOUT, exchange).await {
             return result.map(Some);
         }

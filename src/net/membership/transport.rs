@@ -66,11 +66,13 @@ impl EncryptedSocket {
             metrics::counter!("tertulia_gossip_rejected_total").increment(1);
             return None;
         };
+
         if let Some(reply) = ping::reply_to(&fragment, &*self.clock) {
             // If the reply is lost or this future is cancelled, the sender pings again.
             let _ = self.socket.send(&self.cipher.encrypt(&reply), from).await;
             return None;
         }
+
         let message = self.reassembler.push(sender, &fragment)?;
         let result = ChitchatMessage::deserialize(&mut &message[..]);
         if result.is_err() {

@@ -40,6 +40,21 @@ struct InFlightCalls {
     progress_at: Option<Instant>,
 }
 
+impl InFlightCalls {
+    /// Records that a response, or part of one, has arrived.
+    fn record_progress(&mut self, now: Instant) {
+        self.progress_at = Some(now);
+        self.liveness.record_data(now, !self.calls.is_empty());
+    }
+
+    /// Unregisters the call whose response has arrived, and returns where to send that.
+    fn take_call(&mut self, id: u64, now: Instant) -> Option<ReplySender> {
+        let reply_tx = self.calls.remove(&id);
+        self.record_progress(now);
+        reply_tx
+    }
+}
+
 /// What a connection has revealed about the peer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeerState {
@@ -199,6 +214,7 @@ impl PeerClient {
         deadline: Duration,
     ) -> Result<Bytes, RpcError> {
         let started_at = Instant::now();
+
         // Many consumers can trigger repairs concurrently, so these calls wait instead of failing.
         let _permit = match self.class {
             Class::Repair => match self.wait(started_at, deadline, self.permits.acquire()).await {
@@ -207,6 +223,7 @@ impl PeerClient {
             },
             Class::Control | Class::Data => None,
         };
+
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (reply_tx, reply_rx) = oneshot::channel();
         let register = |state: &mut InFlightCalls| {
@@ -219,16 +236,19 @@ impl PeerClient {
             self.connection.is_waiting.notify_one();
         }
         let _guard = CallGuard { id, client: self };
+
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
         // Read this before waiting for the outbox, so that the call's age is never underestimated
         // [OperationsHaveDeadlines].
         let heartbeat_ms = self.connection.heartbeat_ms.load(Ordering::Relaxed);
         let frame = Frame::Call { id, kind, deadline_ms, heartbeat_ms, body };
+
         // A call that got no outbox slot was definitely not sent.
         match self.wait(started_at, deadline, self.outbox.reserve()).await {
             Some(Ok(slot)) => slot.send(frame),
             _ => return Err(RpcError::NotSent),
         }
+
         self.wait(started_at, deadline, reply_rx)
             .await
             .and_then(Result::ok)
@@ -248,6 +268,7 @@ impl PeerClient {
             if let Ok(output) = tokio::time::timeout_at(since + timeout, &mut step).await {
                 return Some(output);
             }
+
             // The server responds to every call in time, so a transfer that waits behind other
             // responses eventually gets its turn.
             match self.connection.with(|state| state.progress_at).flatten() {
@@ -255,6 +276,7 @@ impl PeerClient {
                 _ => break,
             }
         }
+
         if self.is_silent() {
             self.connection.close();
         }
@@ -324,22 +346,15 @@ async fn receive_frames(
         let now = Instant::now();
         // Heartbeats can be stuck behind large responses, so show unprompted that this side is alive.
         let mut should_echo = now > echoed_at + 2 * limits::PEER_HEARTBEAT_INTERVAL;
+
         match incoming {
             Incoming::Frame(Frame::Response { id, body }) => {
-                let take_call = |state: &mut InFlightCalls| {
-                    state.progress_at = Some(now);
-                    let reply_tx = state.calls.remove(&id);
-                    state.liveness.record_data(now, !state.calls.is_empty());
-                    reply_tx
-                };
-                if let Some(reply_tx) = connection.with(take_call).flatten() {
+                if let Some(reply_tx) = connection.with(|state| state.take_call(id, now)).flatten()
+                {
                     let _ = reply_tx.send(body.map_err(RpcError::from));
                 }
             }
-            Incoming::Partial => drop(connection.with(|state| {
-                state.progress_at = Some(now);
-                state.liveness.record_data(now, !state.calls.is_empty());
-            })),
+            Incoming::Partial => drop(connection.with(|state| state.record_progress(now))),
             Incoming::Frame(Frame::Heartbeat { at_ms, round_trip_ms }) => {
                 connection.heartbeat_ms.fetch_max(at_ms, Ordering::Relaxed);
                 connection
@@ -355,9 +370,11 @@ async fn receive_frames(
             Incoming::Frame(Frame::FormatLevel(_)) => continue,
             Incoming::Frame(Frame::Call { .. } | Frame::Cancel { .. }) => return,
         }
+
         if connection.peer_state.borrow().is_stalled && connection.set_stalled(false) {
             connection.is_waiting.notify_one();
         }
+
         if should_echo && let Some(outbox) = outbox.upgrade() {
             let at_ms = connection.heartbeat_ms.load(Ordering::Relaxed);
             // If the outbox is full, the queued frames already show that this side is alive.
@@ -375,15 +392,18 @@ async fn detect_stalls(connection: &Connection) {
             if connection.stalls_at() != Some(stalls_at) {
                 continue;
             }
+
             // A late timer means that this process was paused, so give the peer that time as well.
             tokio::time::sleep(stalls_at.elapsed().min(limits::PEER_STALL_TIMEOUT_MIN)).await;
             if connection.stalls_at() != Some(stalls_at) {
                 continue;
             }
+
             if connection.set_stalled(true) {
                 metrics::counter!("tertulia_peer_stalls_total").increment(1);
             }
         }
+
         connection.is_waiting.notified().await;
     }
 }

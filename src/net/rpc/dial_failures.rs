@@ -43,12 +43,14 @@ impl DialFailures {
                 error.kind() == ErrorKind::ConnectionRefused || is_hangup(error)
             }
         };
+
         if !may_be_starting {
             self.starting_since = None;
         } else if self.starting_since.get_or_insert_with(Instant::now).elapsed() < PEER_START_GRACE
         {
             return false;
         }
+
         let warning = Some(error.to_string());
         let is_new = self.last_warning != warning;
         self.last_warning = warning;

@@ -101,6 +101,7 @@ impl Dialer {
                 .await
                 .map_err(|elapsed| unreachable(elapsed.into()))?
                 .map_err(unreachable)?;
+
         if let (Some(cert_node), Some(expected)) = (cert_node, expected)
             && cert_node != expected
         {
@@ -108,10 +109,14 @@ impl Dialer {
                 "the peer certificate belongs to a different node",
             )));
         }
-        let handshake =
-            self.local.initiate_handshake(&mut stream, class, expected.or(cert_node)).await;
-        let peer = handshake.map_err(|error| DialError::Handshake { addr, error })?;
+
+        let peer = self
+            .local
+            .initiate_handshake(&mut stream, class, expected.or(cert_node))
+            .await
+            .map_err(|error| DialError::Handshake { addr, error })?;
         tracing::debug!(node = %peer.node, incarnation = peer.incarnation.0, ?class, %addr, "connected to peer");
+
         let format = connection_format(self.local.cluster, &self.format);
         Ok((PeerClient::new(stream, class, format, &*self.spawn), peer))
     }

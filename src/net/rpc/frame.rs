@@ -78,10 +78,11 @@ impl<Body> Frame<Body> {
     {
         // A body is always the last field, and is encoded as its length followed by its bytes.
         let mut body = Spliced::<Bytes>::from(Bytes::new());
-        let header = self.map_body(|it| {
-            body = it.into();
+        let header = self.map_body(|payload| {
+            body = payload.into();
             body.size()
         });
+
         out.reserve(body.size() + HEADER_BYTES_MAX);
         postcard::to_io(&header, (&mut *out).writer())
             .expect("encoding a frame into a growable buffer cannot fail");
@@ -134,15 +135,19 @@ impl<Body: Into<Spliced<Bytes>>> Encoder<Frame<Body>> for FrameCodec {
             self.announced = level;
             self.encode(Frame::<Body>::FormatLevel(level), out)?;
         }
+
+        // The length is not known yet, so leave room for it and fill it in afterwards.
         let start = out.len();
         out.put_u32(0);
         let header_end = out.len();
         frame.encode(out);
+
         let len = out.len() - header_end;
         if len > FRAME_BYTES_MAX {
             out.truncate(start);
             return Err(io::ErrorKind::InvalidInput.into());
         }
+
         out[start..header_end].copy_from_slice(&(len as u32).to_be_bytes());
         Ok(())
     }

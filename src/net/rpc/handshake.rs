@@ -105,6 +105,7 @@ impl LocalIdentity {
             read(stream).await
         };
         let peer = with_timeout(exchange).await?;
+
         self.validate(&peer, expected)?;
         // A node without a cluster is only discovering peers, so it accepts any cluster id.
         if self.cluster == NO_CLUSTER {
@@ -134,10 +135,12 @@ impl LocalIdentity {
             Ok(peer)
         };
         let peer = with_timeout(exchange).await?;
+
         self.validate(&peer, cert_node)?;
         if let Some(target) = peer.target.filter(|target| *target != self.node) {
             return Err(HandshakeError::WrongTarget { target });
         }
+
         match peer.cluster {
             NO_CLUSTER if peer.class == Class::Control => Ok(peer),
             NO_CLUSTER => Err(HandshakeError::NoCluster),

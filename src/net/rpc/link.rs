@@ -3,7 +3,7 @@
 
 use super::client::PeerState;
 use super::dial_failures::DialFailures;
-use super::dialer::{Dial, PeerAddress};
+use super::dialer::{Dial, DialError, PeerAddress};
 use super::{Class, PeerClient, RpcClient, RpcError};
 use crate::health::{HealthIssue, HealthTracker};
 use bytes::Bytes;
@@ -258,9 +258,11 @@ impl ClassConnection {
         deadline: Duration,
     ) -> Result<Bytes, RpcError> {
         self.start();
+
         let now = Instant::now();
         let expires_at = now + deadline;
         let connect_by = expires_at.min(now + limits::PEER_WAIT_TIMEOUT);
+
         loop {
             let client = self.wait_for_client(connect_by).await.ok_or(RpcError::NotSent)?;
             let remaining = expires_at.saturating_duration_since(Instant::now());
@@ -303,6 +305,7 @@ impl ClassConnection {
         let mut backoff = Backoff::new(limits::PEER_BACKOFF_MIN, limits::PEER_BACKOFF_MAX);
         let mut failures = DialFailures::new();
         let mut last_address = None;
+
         loop {
             // Read the address before dialing, so that a change during the attempt triggers an
             // immediate retry.
@@ -313,6 +316,7 @@ impl ClassConnection {
             if previous != last_address {
                 failures.restart_grace();
             }
+
             let attempted_at = Instant::now();
             match self.deps.dial.dial(node, self.class).await {
                 Ok(client) => {
@@ -320,28 +324,34 @@ impl ClassConnection {
                     let connected_at = Instant::now();
                     let client = Arc::new(client);
                     self.state.send_replace(LinkState::Up(client.clone()));
+
                     let was_stalled = self.monitor(&client).await;
                     metrics::counter!("tertulia_peer_disconnects_total").increment(1);
                     tracing::info!(%node, class = ?self.class, "peer connection closed");
+
                     if connected_at.elapsed() >= limits::PEER_BACKOFF_MAX {
                         backoff.reset();
                         self.state.send_replace(LinkState::Dialing { is_retry: was_stalled });
                         continue;
                     }
                 }
-                Err(error) => {
-                    // Warn once per peer, not once per connection.
-                    if failures.should_warn(&error) && self.class == Class::Control {
-                        tracing::warn!(%node, error = error.to_string(), "failed to connect to peer");
-                    } else {
-                        tracing::debug!(%node, class = ?self.class, %error, "failed to connect to peer");
-                    }
-                }
+                Err(error) => self.log_dial_failure(&mut failures, &error),
             }
+
             self.back_off(&mut backoff, last_address).await;
             // If connections break right after the handshake, two nodes keep ending each other's
             // backoff, so limit the rate of attempts.
             tokio::time::sleep_until(attempted_at + limits::PEER_BACKOFF_MIN / 2).await;
+        }
+    }
+
+    fn log_dial_failure(&self, failures: &mut DialFailures, error: &DialError) {
+        let node = self.deps.node;
+        // Warn once per peer, not once per connection.
+        if failures.should_warn(error) && self.class == Class::Control {
+            tracing::warn!(%node, error = error.to_string(), "failed to connect to peer");
+        } else {
+            tracing::debug!(%node, class = ?self.class, %error, "failed to connect to peer");
         }
     }
 
@@ -358,17 +368,21 @@ impl ClassConnection {
             backoff.reset();
             return;
         }
+
         let retry_at = Instant::now() + backoff.next_delay(&*self.deps.rng);
         let node = self.deps.node;
         let mut addresses = self.deps.dial.addresses();
         self.state.send_replace(LinkState::Down(retry_at, last_address));
+
         let changed = addresses.wait_for(|addresses| addresses.get(&node).copied() != last_address);
         let changed = async {
             if changed.await.is_err() {
-                // The sender was dropped, so the addresses cannot change anymore.
+                // The sender was dropped, so the addresses cannot change anymore. Leave it to the
+                // other branches.
                 std::future::pending::<()>().await;
             }
         };
+
         // A peer that just restarted may not be listening yet, so its backoff starts over.
         tokio::select! {
             biased;

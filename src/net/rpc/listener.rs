@@ -113,28 +113,26 @@ impl PeerServer {
             closed: CancellationToken::new(),
         });
         let _close_guard = state.closed.clone().drop_guard();
+
+        // Known nodes have their own handshake slots, so that strangers cannot evict them.
         let [member_slots, non_member_slots] =
             [(); 2].map(|()| Connections::new(limits::PEER_HANDSHAKES_MAX));
         loop {
-            match listener.accept().await {
-                Ok((stream, from)) => {
-                    let slot_pool = if state.is_known_address(from.ip()) {
-                        &member_slots
-                    } else {
-                        &non_member_slots
-                    };
-                    // Handshakes are never marked busy, so the oldest one can always be evicted.
-                    let Some(slot) = slot_pool.admit(from.ip(), false) else { continue };
-                    state
-                        .server
-                        .spawn
-                        .task(Box::pin(state.clone().handle_connection(stream, from, slot)));
-                }
+            let (stream, from) = match listener.accept().await {
+                Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept peer connection");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    continue;
                 }
-            }
+            };
+
+            let slot_pool =
+                if state.is_known_address(from.ip()) { &member_slots } else { &non_member_slots };
+            // Handshakes are never marked busy, so the oldest one can always be evicted.
+            let Some(slot) = slot_pool.admit(from.ip(), false) else { continue };
+
+            state.server.spawn.task(Box::pin(state.clone().handle_connection(stream, from, slot)));
         }
     }
 }
@@ -162,40 +160,59 @@ impl ServerState {
             ConnectionGuard::register(&self, &peer).map(|guard| (stream, peer, guard))
         });
         drop(slot);
+
         match result {
-            Ok((stream, peer, guard)) => {
-                // A peer without a cluster id is still starting, and rejects connections.
-                if let Some(clients) = &self.server.clients
-                    && peer.cluster != NO_CLUSTER
-                {
-                    clients.reconnect_now(peer.node);
-                }
-                let handlers = match peer.cluster {
-                    NO_CLUSTER => self.server.non_member_handlers.clone(),
-                    _ => self.server.handlers.clone(),
-                };
-                let health = self.server.clients.as_ref().map(|it| it.health().clone());
-                let spawn = self.server.spawn.clone();
-                let format = connection_format(peer.cluster, &self.server.format);
-                let connection =
-                    serve(stream, peer.class, format, handlers, health.unwrap_or_default(), spawn);
-                tokio::select! {
-                    () = connection => {}
-                    () = guard.replaced.cancelled() => {}
-                    () = self.closed.cancelled() => {}
-                }
-            }
+            Ok((stream, peer, guard)) => self.serve_peer(stream, &peer, &guard).await,
+            Err(error) => self.log_failure(from, error),
+        }
+    }
+
+    /// Serves a peer's calls until the connection closes or is replaced, or this server stops.
+    async fn serve_peer(
+        &self,
+        stream: Box<dyn ByteStream>,
+        peer: &Handshake,
+        guard: &ConnectionGuard,
+    ) {
+        // The peer is up, so dial it now, unless it has no cluster id. In that case it is still
+        // starting, and rejects connections.
+        if let Some(clients) = &self.server.clients
+            && peer.cluster != NO_CLUSTER
+        {
+            clients.reconnect_now(peer.node);
+        }
+
+        let handlers = match peer.cluster {
+            NO_CLUSTER => self.server.non_member_handlers.clone(),
+            _ => self.server.handlers.clone(),
+        };
+        let health = self.server.clients.as_ref().map(|it| it.health().clone());
+        let spawn = self.server.spawn.clone();
+        let format = connection_format(peer.cluster, &self.server.format);
+        let connection =
+            serve(stream, peer.class, format, handlers, health.unwrap_or_default(), spawn);
+
+        tokio::select! {
+            () = connection => {}
+            () = guard.replaced.cancelled() => {}
+            () = self.closed.cancelled() => {}
+        }
+    }
+
+    /// Logs why a connection was not accepted, and counts it if this node rejected it.
+    fn log_failure(&self, from: SocketAddr, error: AcceptError) {
+        match error {
             // The peer retries, and warns if this node takes too long to start.
-            Err(AcceptError::Handshake(HandshakeError::Starting)) => {
+            AcceptError::Handshake(HandshakeError::Starting) => {
                 tracing::debug!(%from, "closed peer connection because this node is still starting");
             }
             // The peer stopped or gave up, so this node has not rejected anything.
-            Err(AcceptError::Tls(error) | AcceptError::Handshake(HandshakeError::Io(error)))
+            AcceptError::Tls(error) | AcceptError::Handshake(HandshakeError::Io(error))
                 if is_hangup(&error) =>
             {
                 tracing::debug!(%from, %error, "peer closed the connection during the handshake");
             }
-            Err(error) => {
+            error => {
                 let reason = error.reason();
                 metrics::counter!("tertulia_peer_rejected_total", "reason" => reason).increment(1);
                 if self.log_limiter.should_log(from.ip(), &error) {
@@ -218,6 +235,7 @@ impl ServerState {
                 let tls_stream = tokio::time::timeout(limits::PEER_CONNECT_TIMEOUT, tls_handshake)
                     .await
                     .map_err(elapsed)??;
+
                 let chain = tls_stream.get_ref().1.peer_certificates();
                 let cert_node = chain.and_then(|chain| chain.first()).and_then(node_id_of);
                 let no_node_id = || io::Error::other("the peer certificate contains no node id");
@@ -225,6 +243,7 @@ impl ServerState {
                 (Box::new(tls_stream), Some(cert_node))
             }
         };
+
         let peer = self.server.local.accept_handshake(&mut stream, cert_node).await?;
         Ok((stream, peer))
     }
@@ -242,6 +261,7 @@ impl ConnectionGuard {
     fn register(state: &Arc<ServerState>, peer: &Handshake) -> Result<Self, AcceptError> {
         let key = (peer.node, peer.class, peer.cluster != NO_CLUSTER);
         let replaced = CancellationToken::new();
+
         {
             let mut connections = state.connections.lock();
             match connections.get(&key) {
@@ -257,6 +277,7 @@ impl ConnectionGuard {
             }
             connections.insert(key, (peer.incarnation, replaced.clone()));
         }
+
         metrics::gauge!("tertulia_peer_connections").increment(1.0);
         Ok(Self { state: state.clone(), key, replaced })
     }

@@ -158,12 +158,14 @@ async fn write_frames<F>(mut sink: impl Sink<F> + Unpin, mut frames: mpsc::Recei
             // under load, so that a single frame does not wait for unrelated tasks.
             tokio::task::yield_now().await;
         }
+
         is_batching = false;
         let mut result = sink.feed(frame).await;
         while let (Ok(()), Ok(frame)) = (&result, frames.try_recv()) {
             is_batching = true;
             result = sink.feed(frame).await;
         }
+
         if result.is_err() || sink.flush().await.is_err() {
             return;
         }

@@ -46,12 +46,12 @@ pub async fn serve(
     let (sink, mut frames) = Framed::new(stream, FrameCodec::new(format)).split();
     let (outbox, outbox_rx) = mpsc::channel::<Frame>(class.calls_max());
     let jobs = Jobs::new(class, outbox.clone());
-    let write_task = jobs.cancel.clone().run_until_cancelled_owned(write_frames(sink, outbox_rx));
-    spawn.task(Box::pin(write_task.map(drop)));
+
+    jobs.spawn_task(&*spawn, write_frames(sink, outbox_rx));
     if class == Class::Control {
-        let reports = report_health(health, outbox.clone());
-        spawn.task(Box::pin(jobs.cancel.clone().run_until_cancelled_owned(reports).map(drop)));
+        jobs.spawn_task(&*spawn, report_health(health, outbox.clone()));
     }
+
     let mut heartbeats = Heartbeats::new();
     let mut read_at = Instant::now();
     let mut is_receiving = false;
@@ -60,6 +60,7 @@ pub async fn serve(
         if timer.deadline() != heartbeats.check_at {
             timer.as_mut().reset(heartbeats.check_at);
         }
+
         let incoming = tokio::select! {
             biased;
             () = &mut timer => {
@@ -76,11 +77,13 @@ pub async fn serve(
                 incoming
             }
         };
+
         read_at = Instant::now();
         is_receiving = incoming == Incoming::Partial;
+
         match incoming {
             Incoming::Partial => heartbeats.start_work(),
-            // Calls with duplicate ids would bypass the concurrency limit.
+            // Calls with duplicate ids would bypass the concurrency limit, so close the connection.
             Incoming::Frame(Frame::Call { id, .. }) if jobs.is_running(id) => break,
             Incoming::Frame(Frame::Call { id, kind, deadline_ms, heartbeat_ms, body }) => {
                 heartbeats.start_work();
@@ -147,6 +150,11 @@ impl Jobs {
             cancel: CancellationToken::new(),
             permits,
         }
+    }
+
+    /// Runs `task` in the background until it finishes or the jobs are dropped.
+    fn spawn_task(&self, spawn: &dyn Spawn, task: impl Future<Output = ()> + Send + 'static) {
+        spawn.task(Box::pin(self.cancel.clone().run_until_cancelled_owned(task).map(drop)));
     }
 
     /// Runs a call in the background, or rejects it. `remaining` is `None` if it arrived too late.
@@ -226,6 +234,7 @@ impl Job {
             response = tokio::time::timeout(deadline, work) => response.ok().flatten().flatten(),
         };
         drop(self.permit);
+
         {
             // A canceled call is already unregistered, and its id may belong to a new call.
             let mut running = self.running.lock();
@@ -233,6 +242,7 @@ impl Job {
                 running.remove(&self.id);
             }
         }
+
         let body = response.ok_or(CallRejection::Failed);
         let _ = self.outbox.send(Frame::Response { id: self.id, body }).await;
     }

@@ -31,6 +31,7 @@ pub(super) fn peer_silence(tcp: &TcpStream) -> io::Result<Duration> {
         Some(netlink::SOCK_DIAG),
     )?;
     rustix::net::send(&socket, &request, SendFlags::empty())?;
+
     let mut response = [0_u8; 2_048];
     let (length, _) = rustix::net::recv(&socket, &mut response[..], RecvFlags::empty())?;
     decode_silence(&response[..length]).ok_or_else(|| {
@@ -46,14 +47,17 @@ fn encode_request(local: SocketAddr, peer: SocketAddr) -> Vec<u8> {
         SocketAddr::V4(_) => (AddressFamily::INET, 0),
         SocketAddr::V6(peer) => (AddressFamily::INET6, peer.scope_id()),
     };
+
     let mut request = REQUEST_BYTES.to_ne_bytes().to_vec();
     request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request.extend(NLM_F_REQUEST.to_ne_bytes());
     // The sequence number and the port id.
     request.extend([0_u8; 8]);
+
     request.extend([family.as_raw() as u8, IPPROTO_TCP, 1 << (INET_DIAG_INFO - 1), 0]);
     // Match any state.
     request.extend(u32::MAX.to_ne_bytes());
+
     request.extend(local.port().to_be_bytes());
     request.extend(peer.port().to_be_bytes());
     for address in [local.ip(), peer.ip()] {
