@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-pytest.register_assert_rewrite("contract", "console.helpers", "upgrade_features")
+pytest.register_assert_rewrite("contract", "console.helpers", "helpers", "upgrade_features")
 
 from harness import ROOT, Sandbox, exit_on_sigterm  # noqa: E402
+from helpers import consume  # noqa: E402
 
 HERE = Path(__file__).parent
 # Modules start in this order, longest first, so that the workers finish at about the same time. The rest follow.
@@ -166,3 +167,38 @@ def browser():
         browser = playwright.chromium.launch(executable_path=executable, args=CHROMIUM_FLAGS)
         yield browser
         browser.close()
+
+
+@pytest.fixture(scope="module")
+def nodes(open_sandbox):
+    """Three running nodes with the administrator `alice`, which the tests of a module share."""
+    with open_sandbox() as sandbox:
+        nodes = sandbox.cluster().start().nodes
+        nodes[0].register("alice")
+        yield nodes
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(open_sandbox):
+    """The cluster of `workers`, which the tests of a module share."""
+    with open_sandbox() as sandbox:
+        cluster = sandbox.cluster().start()
+        cluster.nodes[0].register("alice", retry_interval=0.2, timeout=consume.TIMEOUT_SECONDS)
+        yield cluster
+
+
+@pytest.fixture
+def workers(sandbox, shared_cluster):
+    """Starts `tertulia consume` processes. Nodes that an earlier test has stopped are restarted first."""
+    for node in shared_cluster.nodes:
+        if node.process.poll() is not None:
+            node.spawn()
+    for node in shared_cluster.nodes:
+        node.wait_until_ready(consume.TIMEOUT_SECONDS)
+    return consume.Workers(sandbox, shared_cluster)
+
+
+@pytest.fixture
+def old(pytestconfig):
+    """The binary of the previous version. Without one, the test is skipped."""
+    return (pytestconfig.option.previous_binary or pytest.skip("needs --previous-binary")).resolve()

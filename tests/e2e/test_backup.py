@@ -8,7 +8,6 @@ import collections
 import json
 import os
 import stat
-import subprocess
 import threading
 import types
 from concurrent.futures import ThreadPoolExecutor
@@ -20,11 +19,21 @@ from harness import PASSWORD, Client, basic_auth, wait_for_value, wait_until
 from harness.endpoint import Endpoint
 from harness.proxy import Interceptor
 from harness.tokens import TokenIssuer
+from helpers.commands import (
+    DAY_SECONDS,
+    PASSPHRASE,
+    TIMEOUT_SECONDS,
+    api,
+    bodies,
+    command,
+    fail,
+    listing,
+    numbered,
+    run,
+    send,
+)
 from sqs.helpers import boto_client
 
-PASSPHRASE = "a long enough passphrase"
-TIMEOUT_SECONDS = 180
-DAY_SECONDS = 86_400
 # These sources do not change during the backup, so a restore must reproduce their listings.
 STABLE = ["queues/orders", "queues/bulk", "queues/frail", "queues/copied", "queues/hooked",
           "topics/news/subscriptions/all", "topics/news/subscriptions/sports"]
@@ -34,60 +43,9 @@ CONTENT_FIELDS = ["uuid", "body", "body_base64", "content_type", "attributes", "
 STATE_FIELDS = ["state", "receive_count", "failure_count", "last_error"]
 
 
-def command(node, *args, url=None, token=None, passphrase=PASSPHRASE):
-    env = {"TERTULIA_TOKEN": token or next(iter(node.tokens.values())), "TERTULIA_PASSPHRASE": passphrase,
-           "TERTULIA_ENDPOINT": url or node.url, "TERTULIA_CA": str(node.ca_file), "HOME": str(node.sandbox.directory)}
-    return subprocess.Popen([os.path.abspath(node.binary), *args], env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                            cwd=node.sandbox.directory, start_new_session=True)
-
-
-def run(node, *args, code=0, **options):
-    __tracebackhide__ = True
-    with command(node, *args, **options) as process:
-        try:
-            output, _ = process.communicate(timeout=TIMEOUT_SECONDS)
-        finally:
-            process.kill()
-    assert process.returncode == code, output
-    return output
-
-
-def api(node, user="alice"):
-    client = node.client(user, timeout=60, retry_interval=0.2)
-    return lambda method, path, body=None: client.expect(range(200, 300), method, f"/v1/{path}", body)
-
-
-def send(call, target, messages):
-    for start in range(0, len(messages), 100):
-        assert call("POST", f"{target}/messages", {"messages": messages[start:start + 100]})["failed_count"] == 0
-
-
-def numbered(prefix, count, **fields):
-    return [{"body": f"{prefix}{number}"} | fields for number in range(count)]
-
-
-def listing(call, source):
-    items, cursor = [], ""
-    while cursor is not None:
-        page = call("GET", f"{source}/messages?limit=500&include=body{cursor}")
-        items += page["items"]
-        cursor = page.get("next_cursor") and f"&cursor={page['next_cursor']}"
-    return items
-
-
-def bodies(call, *sources):
-    return sorted(it["body"] for source in sources for it in listing(call, source))
-
-
 def describe(call, source, fields=CONTENT_FIELDS):
     return [{field: it.get(field) for field in fields} | {"reason": it.get("dead_letter", {}).get("reason")}
             for it in listing(call, source)]
-
-
-def fail(call, source, count, **release):
-    for _ in range(count):
-        receipt = call("POST", f"{source}/leases", {"wait_seconds": 20})["messages"][0]["receipt"]
-        call("POST", f"{source}/leases/{receipt}/releases", release)
 
 
 def move_all(call, source, to):

@@ -12,7 +12,7 @@ import pytest
 from harness import wait_until
 from harness.load import MIB, memory_limit_wrapper
 from harness.proxy import Interceptor
-from test_backup import DAY_SECONDS, api, bodies, fail, listing, numbered, run, send
+from helpers.commands import DAY_SECONDS, api, bodies, fail, listing, numbered, run, send
 
 # This character takes six bytes in JSON.
 ESCAPED = "\x01"

@@ -1,7 +1,6 @@
 """`tertulia consume` against a three-node cluster."""
 
 import base64
-import itertools
 import os
 import signal
 import subprocess
@@ -9,24 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from harness import MIB, wait_until
+from harness import MIB
+from helpers.consume import SHORT_LEASE_SECONDS, TIMEOUT_SECONDS, WAITING, eventually, stop
 from sdk.driver import Queue
-from sdk.proxy import DropResponses, Proxy, hang, only_if, respond
+from sdk.proxy import DropResponses, hang, only_if, respond
 
-TIMEOUT_SECONDS = 120
-# Long enough for a busy machine to extend it in time.
-SHORT_LEASE_SECONDS = 9
 NO_RETRY = {"backoff_min_seconds": 3600, "backoff_max_seconds": 3600}
-# Records the pid of a grandchild, and succeeds once the file `finish` exists.
-WAITING = "sh -c 'echo $$ >>started; until [ -e finish ]; do sleep 0.1; done'; echo done >>finished"
-# The test runner itself may have been started in the background or under nohup.
-DEFAULT_SIGNALS = ["env", "--default-signal=HUP,QUIT"]
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
-
-
-def eventually(description, condition):
-    __tracebackhide__ = True
-    return wait_until(description, condition, TIMEOUT_SECONDS)
 
 
 def is_running(pid):
@@ -34,72 +22,6 @@ def is_running(pid):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
         return False
-
-
-@pytest.fixture(scope="module")
-def shared_cluster(open_sandbox):
-    with open_sandbox() as sandbox:
-        cluster = sandbox.cluster().start()
-        cluster.nodes[0].register("alice", retry_interval=0.2, timeout=TIMEOUT_SECONDS)
-        yield cluster
-
-
-class Workers:
-    """Starts workers whose commands write to files in the sandbox."""
-
-    def __init__(self, sandbox, cluster):
-        self.sandbox, self.nodes, self.token = sandbox, cluster.nodes, cluster.tokens["alice"]
-        self.admin = self.nodes[-1].client("alice", retry_interval=0.2, timeout=TIMEOUT_SECONDS)
-        self.urls, self._numbers = [node.url for node in self.nodes], itertools.count()
-
-    def proxy(self):
-        """Routes later workers through a proxy."""
-        proxy = Proxy(self.sandbox, self.nodes, self.sandbox.allocate_ports())
-        self.urls = proxy.urls
-        return proxy
-
-    def start(self, source, script, *flags, shell=("sh", "-c"), **options):
-        return self.cli("consume", source, *flags, "--", *shell, script, **options)
-
-    def cli(self, *args, wrapper=DEFAULT_SIGNALS, output=None):
-        self.name = f"worker-{next(self._numbers)}"
-        env = {"PATH": os.environ["PATH"], "TERTULIA_ENDPOINT": ",".join(self.urls), "TERTULIA_TOKEN": self.token,
-               "TERTULIA_CA": str(self.nodes[0].ca_file), "TERTULIA_PASSWORD": "hunter22", "TERTULIA_MESSAGE_GROUP_ID": "old"}
-        return self.sandbox.spawn(self.name, [*wrapper, self.sandbox.binary, *args], env, output)
-
-    def log(self):
-        """Returns the output of the worker that was started last."""
-        return self.sandbox.log(self.name)
-
-    def lines(self, name, count=0):
-        """Waits until a file has at least `count` lines, and returns all of them."""
-        path = self.sandbox.directory / name
-        path.touch()
-        eventually(f"{name} has {count} lines", lambda: path.read_text().count("\n") >= count)
-        return path.read_text().splitlines()
-
-    def finish(self):
-        (self.sandbox.directory / "finish").touch()
-
-    def send(self, queue, *messages):
-        batch = [message | {"dedup_id": str(index)} for index, message in enumerate(messages)]
-        eventually("the messages are stored",
-                   lambda: self.admin.expect(201, "POST", f"{queue.path}/messages", {"messages": batch})["failed_count"] == 0)
-
-
-@pytest.fixture
-def workers(sandbox, shared_cluster):
-    for node in shared_cluster.nodes:
-        if node.process.poll() is not None:
-            node.spawn()
-    for node in shared_cluster.nodes:
-        node.wait_until_ready(TIMEOUT_SECONDS)
-    return Workers(sandbox, shared_cluster)
-
-
-def stop(worker):
-    worker.terminate()
-    assert worker.wait(TIMEOUT_SECONDS) == 0
 
 
 @pytest.mark.gate

@@ -6,9 +6,9 @@ import time
 
 import pytest
 
+from helpers.consume import SHORT_LEASE_SECONDS, TIMEOUT_SECONDS, WAITING, eventually, stop
 from sdk.driver import Queue
 from sdk.proxy import Gate, hang, only_if, problem, respond
-from test_consume import SHORT_LEASE_SECONDS, TIMEOUT_SECONDS, WAITING, eventually, shared_cluster, stop, workers  # noqa: F401
 
 # How long a client waits for a node that it does not find to be silent.
 ATTEMPT_SECONDS = 15

@@ -4,7 +4,7 @@ import pytest
 
 from harness import PASSWORD
 from harness.tokens import TokenIssuer
-from test_backup import api, run
+from helpers.commands import api, run
 
 QUOTAS = {"messages": 5, "bytes": 10_000, "queues": 1, "requests_per_second": 500}
 SETTINGS = {f"AUTH__DEFAULT_QUOTAS__{name.upper()}": value for name, value in QUOTAS.items()}

@@ -9,7 +9,7 @@ import types
 import pytest
 
 from harness.proxy import Interceptor
-from test_backup import api, bodies, numbered, run, send
+from helpers.commands import api, bodies, numbered, run, send
 
 EXPORTS = "/v1/backup/exports"
 LAST_SUCCESS = "tertulia_backup_last_success_timestamp_seconds"

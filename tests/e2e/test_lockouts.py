@@ -11,7 +11,7 @@ import pytest
 from harness import PASSWORD, Client, Response, basic_auth, golden, wait_for_value, wait_until
 from harness.endpoint import Endpoint
 from harness.tokens import TokenIssuer
-from test_backup import api, listing, numbered, run, send
+from helpers.commands import api, listing, numbered, run, send
 
 SCHEDULE = {"cron": "@yearly", "message": {"body": "tick"}}
 NUMBERS = itertools.count()

@@ -11,8 +11,7 @@ import pytest
 
 from harness import ROOT
 from harness.haproxy import HAProxy
-from sqs.helpers import boto_client, client_environment, create_key
-from sqs.test_guide import example
+from sqs.helpers import boto_client, client_environment, create_key, example
 
 TOOLS = ROOT / "target/e2e/opentofu"
 TIMEOUT_SECONDS = 600

@@ -9,8 +9,8 @@ import pytest
 from harness import golden
 from harness.endpoint import Endpoint
 from harness.tokens import TokenIssuer
+from helpers.commands import run
 from sqs.helpers import boto_client, create_key, raises
-from test_backup import run
 
 MESSAGE = {"messages": [{"body": "card number"}]}
 PERMISSIONS = {"queues": ["send", "receive", "browse", "manage"], "topics": ["publish", "subscribe", "manage"]}

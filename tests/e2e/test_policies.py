@@ -5,8 +5,8 @@ import json
 import pytest
 
 from harness import wait_for_value, wait_until
-from test_schedules import cli, target_of
-from test_scheduling import bodies, call, create_on, receive
+from helpers.queues import bodies, call, cli, create_on, receive, target_of
+from sqs.helpers import allow
 
 TOPIC = "topics/news"
 LINK = f"{TOPIC}/subscriptions/link"
@@ -21,12 +21,6 @@ def broker(node, client):
     for path, config in (TOPIC, {}), (QUEUE, {"ordering": "group"}), (LINK, {"deliver_to": "inbox", "ordering": "group"}):
         call(node, 201, "PUT", path, config)
     return node
-
-
-def allow(topic, queue="inbox"):
-    return json.dumps({"Statement": {
-        "Effect": "Allow", "Principal": "*", "Action": "sqs:SendMessage", "Resource": f"arn:aws:sqs:*:*:{queue}",
-        "Condition": {"ArnLike": {"aws:SourceArn": f"arn:aws:sns:*:*:{topic}"}}}})
 
 
 def publish(node, *colors, topic=TOPIC, **fields):

@@ -17,11 +17,16 @@ from harness.backlog import KINDS
 from harness.endpoint import Endpoint
 from harness.golden import api, definitions, differences
 from harness.tokens import TokenIssuer
-from sqs.helpers import boto_client, create_key, queue_arn
-from test_golden import bodies, check_credentials, check_new_writes, check_no_corruption, check_restored_responses
-from test_old_data_directories import COMMANDS, OLD_VERSION, address, expect_rejection
-from test_policies import allow
-from test_upgrade import TIMEOUT_SECONDS, TrackedBacklog, get, old, wait_until_connected  # noqa: F401
+from helpers.golden_data import (
+    bodies,
+    check_credentials,
+    check_new_writes,
+    check_no_corruption,
+    check_restored_responses,
+)
+from helpers.old_versions import COMMANDS, OLD_VERSION, address, expect_rejection
+from helpers.upgrade import TIMEOUT_SECONDS, TrackedBacklog, get, wait_until_connected
+from sqs.helpers import allow, boto_client, create_key, queue_arn
 
 pytestmark = pytest.mark.timeout(1_500)
 

@@ -6,10 +6,10 @@ from datetime import datetime, timedelta
 import pytest
 
 from harness import wait_for_value, wait_until
-from test_schedules import cli, name_of, target_of
-from test_scheduling import BATCH, bodies, call, connect, create_on, receive
+from helpers.queues import bodies, call, cli, connect, create_on, name_of, receive, target_of
 
 TIMEOUT_SECONDS = 120
+BATCH = 100
 
 
 def publish(node, topic, numbers):

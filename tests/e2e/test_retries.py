@@ -3,7 +3,7 @@
 import pytest
 
 from harness import wait_until
-from test_message_safety import Source
+from helpers.sources import Source, release
 
 
 @pytest.fixture(params=["queue", "subscription"])
@@ -12,10 +12,6 @@ def target_and_source(request, client):
     if request.param == "queue":
         return (Source(client, "queues/jobs", ordering="group"),) * 2
     return Source(client, "topics/jobs"), Source(client, "topics/jobs/subscriptions/all", ordering="group")
-
-
-def release(source, message, outcome="failed", **fields):
-    source.call(204, "POST", f"/leases/{message['receipt']}/releases", {"outcome": outcome, **fields})
 
 
 def retry(source, **request):

@@ -7,23 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness import NETWORK_ERRORS, Client, new_secret, wait_for_value, wait_until
+from harness import NETWORK_ERRORS, Client, new_secret, wait_until
 from harness.endpoint import Endpoint
+from helpers.rotation import TIMEOUT_SECONDS, status, wait_for_phase
+from helpers.webhooks import new_webhook_secret, verify
 from sqs.helpers import SignedClient, create_key
-from test_webhooks import new_webhook_secret, verify
 
-TIMEOUT_SECONDS = 90
 CONFIGURATION, DATA_DIR = 3, 4
 MISMATCH = "the peer has a different secret"
-
-
-def status(node):
-    return node.client("alice", retry_interval=0.1).expect(200, "GET", "/v1/cluster")
-
-
-def wait_for_phase(node, phase):
-    wait_for_value(f"the phase on {node.name}", lambda: status(node).get("secret_rotation", {}).get("phase"), phase,
-                   timeout=TIMEOUT_SECONDS, interval=0.25)
 
 
 def check_sqs_credentials(node, key):

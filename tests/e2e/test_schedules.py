@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from harness import wait_for_value, wait_until
-from test_scheduling import call, connect, create, create_on, nodes, receive  # noqa: F401
+from helpers.queues import call, cli, connect, create, create_on, name_of, receive, target_of
 
 # The minimum time that is left for creating the schedules before their first tick.
 SETUP_SECONDS = 20
@@ -19,15 +19,6 @@ SCHEDULES_MAX = 100
 # Half a year away, so that it never ticks during a test.
 IDLE = {"cron": f"0 0 1 {(time.gmtime().tm_mon + 5) % 12 + 1} *", "message": {"body": "idle"}}
 KINDS = [("queues", "send"), ("topics", "publish")]
-
-
-def target_of(source):
-    """Returns the path of a queue, or of the topic of a subscription."""
-    return source.partition("/subscriptions")[0]
-
-
-def name_of(source):
-    return source.split("/")[1]
 
 
 def timestamp(seconds):
@@ -48,13 +39,6 @@ def count_ticks(nodes, outcome):
 
 def add_user(node, name):
     return node.register(name, timeout=60, retry_interval=0.2)
-
-
-def cli(node, *args, code=0):
-    env = {"TERTULIA_ENDPOINT": node.url, "TERTULIA_TOKEN": node.tokens["alice"], "TERTULIA_CA": str(node.ca_file)}
-    log = f"cli-{time.monotonic_ns()}"
-    assert node.sandbox.run(log, [node.binary, *args], 60, env=env)[0] == code, node.sandbox.log(log)
-    return node.sandbox.log(log)
 
 
 class Sources:

@@ -10,47 +10,11 @@ from contextlib import closing
 import pytest
 
 from harness import run_concurrently, wait_for_value, wait_until
+from helpers.queues import bodies, call, connect, create, create_on, messages_path, receive, send
 
 PLAIN_BACKLOG, TENANT_BACKLOG = 100_000, 50_000
 BATCH, SENDERS = 100, 4
 DAY_SECONDS = 86_400
-
-
-@pytest.fixture(scope="module")
-def nodes(open_sandbox):
-    with open_sandbox() as sandbox:
-        nodes = sandbox.cluster().start().nodes
-        nodes[0].register("alice")
-        yield nodes
-
-
-def connect(node, **options):
-    return node.client("alice", timeout=60, retry_interval=0.2, **options)
-
-
-def call(node, status, method, path, body=None):
-    return connect(node).expect(status, method, f"/v1/{path}", body)
-
-
-def create(nodes, kind, name, **settings):
-    """Creates a queue, or a topic with a subscription, and returns the path to receive from."""
-    source = f"{kind}/{name}"
-    if kind == "topics":
-        call(nodes[0], 201, "PUT", source, {})
-        source += "/subscriptions/all"
-    call(nodes[0], 201, "PUT", source, {"lease_seconds": 3600} | settings)
-    for node in nodes:
-        call(node, 200, "GET", source)
-    return source
-
-
-def messages_path(source):
-    return source.partition("/subscriptions")[0] + "/messages?durability=all"
-
-
-def send(node, source, *bodies, **fields):
-    response = call(node, 201, "POST", messages_path(source), {"messages": [{"body": body} | fields for body in bodies]})
-    assert response["failed_count"] == 0
 
 
 def fill(node, source, count, **fields):
@@ -63,14 +27,6 @@ def fill(node, source, count, **fields):
     run_concurrently(SENDERS, send_share)
 
 
-def receive(node, source, count=1, **request):
-    return call(node, 200, "POST", f"{source}/leases", {"max_messages": count} | request)["messages"]
-
-
-def bodies(messages):
-    return [message["body"] for message in messages]
-
-
 def start_long_poll(pool, node, source):
     """Returns the future result of a long poll, once the node has started on it."""
     started = node.metric_sum("tertulia_receives_total")
@@ -81,16 +37,6 @@ def start_long_poll(pool, node, source):
 
 def total(nodes, counter):
     return sum(node.metric_sum(f"tertulia_{counter}_total") for node in nodes)
-
-
-def create_on(nodes, dispatcher, name, kind="queues", **settings):
-    """Creates queues or topics until one has the node `dispatcher` as its first replica, and returns as `create` does."""
-    node_id = call(dispatcher, 200, "GET", "cluster")["node"]
-    for index in range(100):
-        queue = create(nodes, kind, f"{name}-{index}", **settings)
-        if call(dispatcher, 200, "GET", queue)["stats"]["replicas"][0]["node"] == node_id:
-            return queue
-    raise AssertionError(f"{dispatcher.name} dispatches none of the queues")
 
 
 @pytest.mark.parametrize("kind", ["queues", "topics"])

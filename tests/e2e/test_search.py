@@ -8,8 +8,7 @@ import os
 import pytest
 
 from harness import run_concurrently, wait_until
-from test_message_safety import Source
-from test_retries import release
+from helpers.sources import Source, release
 
 
 def pages(client, source, text, **request):

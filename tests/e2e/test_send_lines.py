@@ -6,7 +6,7 @@ import types
 import pytest
 
 from harness.proxy import Interceptor
-from test_backup import api, listing, run
+from helpers.commands import api, listing, run
 
 pytestmark = pytest.mark.gate
 # This many lines need three requests.

@@ -2,7 +2,13 @@
 
 import pytest
 
-from test_long_polls import nodes  # noqa: F401
+
+@pytest.fixture(scope="module")
+def nodes(open_sandbox):
+    with open_sandbox() as sandbox:
+        nodes = sandbox.cluster(4).start().nodes
+        nodes[0].register("alice")
+        yield nodes
 
 
 def call(node, status, method, path, body=None, key=None):

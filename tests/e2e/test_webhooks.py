@@ -16,7 +16,8 @@ import standardwebhooks
 
 from harness import wait_for_value, wait_until
 from harness.endpoint import TIMEOUT_SECONDS, Endpoint
-from test_scheduling import call, connect, create, create_on, receive, send
+from helpers.queues import call, connect, create, create_on, receive, send
+from helpers.webhooks import new_webhook_secret, verify
 
 KINDS = ["queues", "topics"]
 # Every URL contains this, and no log or data file may.
@@ -42,15 +43,6 @@ def nodes(module_sandbox, endpoint):
     for user in ("alice", "bob"):
         nodes[0].register(user, retry_interval=0.2)
     return nodes
-
-
-def new_webhook_secret():
-    return "whsec_" + base64.b64encode(os.urandom(24)).decode()
-
-
-def verify(request, secret):
-    standardwebhooks.Webhook(secret).verify(request.body, request.headers)
-    return request.json
 
 
 class Webhook:

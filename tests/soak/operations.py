@@ -12,8 +12,8 @@ from harness import MIB, Sandbox, new_secret, wait_until
 from harness.disks import fill_disk, mount
 from harness.endpoint import Endpoint
 from harness.node import process_memory
-from test_backup import api, listing, run
-from test_rotation import status, wait_for_phase
+from helpers.commands import api, listing, run
+from helpers.rotation import status, wait_for_phase
 
 from .history import key_of
 from .workload import Workload

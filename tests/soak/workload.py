@@ -11,9 +11,9 @@ import time
 import traceback
 
 from harness.haproxy import HAProxy
+from helpers.commands import api, send
+from helpers.webhooks import new_webhook_secret, verify
 from sqs.helpers import create_key
-from test_backup import api, send
-from test_webhooks import new_webhook_secret, verify
 
 from . import flows, libraries
 from .aws import AwsApplication

@@ -11,7 +11,7 @@ import time
 import pytest
 from playwright.sync_api import expect
 
-from test_oidc import Provider
+from helpers.oidc import Provider
 
 from .helpers import VALIDATION_ERROR, ApiClient
 

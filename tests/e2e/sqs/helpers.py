@@ -4,6 +4,7 @@ import contextlib
 import functools
 import json
 import os
+import re
 import shutil
 import urllib.parse
 import uuid
@@ -19,9 +20,12 @@ from botocore.config import Config
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
+from harness import ROOT
+
 REGION = "us-east-1"
 TIMEOUT_SECONDS = 60
 FORM = "application/x-www-form-urlencoded"
+PROGRAM = r"(?ms)^### {heading}\n.*?^```(?:python|js|hcl)\n(.*?)^```"
 
 
 def create_key(node, user="alice", **fields):
@@ -120,3 +124,24 @@ def xml(response):
     for element in root.iter():
         element.tag = element.tag.rpartition("}")[2]
     return root
+
+
+def read_numbers(file):
+    return [int(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
+
+
+def is_empty(sqs, queue):
+    counts = sqs.get_queue_attributes(QueueUrl=queue, AttributeNames=["All"])["Attributes"]
+    return all(count == "0" for name, count in counts.items() if name.startswith("ApproximateNumberOfMessages"))
+
+
+def example(heading):
+    """Returns the program under a heading of docs/aws.md."""
+    return re.search(PROGRAM.format(heading=heading), (ROOT / "docs/aws.md").read_text())[1]
+
+
+def allow(topic, queue="inbox"):
+    """Returns a queue policy that lets `topic` send to `queue`."""
+    return json.dumps({"Statement": {
+        "Effect": "Allow", "Principal": "*", "Action": "sqs:SendMessage", "Resource": f"arn:aws:sqs:*:*:{queue}",
+        "Condition": {"ArnLike": {"aws:SourceArn": f"arn:aws:sns:*:*:{topic}"}}}})

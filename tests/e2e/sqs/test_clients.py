@@ -15,7 +15,16 @@ import pytest
 from harness import wait_until
 from harness.haproxy import HAProxy
 
-from .helpers import boto_client, client_environment, create_key, prepare_libraries, queue_name, unique_name
+from .helpers import (
+    boto_client,
+    client_environment,
+    create_key,
+    is_empty,
+    prepare_libraries,
+    queue_name,
+    read_numbers,
+    unique_name,
+)
 
 PROGRAMS = {
     "boto3": [sys.executable, "with_boto3.py"],
@@ -47,15 +56,6 @@ def prepare_application(sandbox, node_modules, node, key, endpoint):
     directory = shutil.copytree(Path(__file__).with_name("programs"), sandbox.directory / "application")
     prepare_libraries(directory, node, node_modules)
     return directory, client_environment(node, key, endpoint, directory)
-
-
-def read_numbers(file):
-    return [int(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
-
-
-def is_empty(sqs, queue):
-    counts = sqs.get_queue_attributes(QueueUrl=queue, AttributeNames=["All"])["Attributes"]
-    return all(count == "0" for name, count in counts.items() if name.startswith("ApproximateNumberOfMessages"))
 
 
 @pytest.mark.timeout(600)

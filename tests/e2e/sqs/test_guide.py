@@ -6,18 +6,13 @@ import sys
 
 import pytest
 
-from harness import PASSWORD, ROOT, wait_until
+from harness import PASSWORD, wait_until
 
-from .helpers import prepare_libraries
+from .helpers import example, prepare_libraries
 
 # In a fresh checkout, Python first compiles Celery and boto3.
 TIMEOUT_SECONDS = 180
-PROGRAM = r"(?ms)^### {heading}\n.*?^```(?:python|js|hcl)\n(.*?)^```"
 CELERY = """python -c 'import tasks; tasks.prepare.delay("two coffees")' && python -m celery -A tasks worker --pool=solo"""
-
-
-def example(heading):
-    return re.search(PROGRAM.format(heading=heading), (ROOT / "docs/aws.md").read_text())[1]
 
 
 @pytest.mark.parametrize(("heading", "file", "command"), [

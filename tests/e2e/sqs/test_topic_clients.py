@@ -17,8 +17,7 @@ import pytest
 from harness import wait_until
 from harness.haproxy import HAProxy
 
-from .helpers import boto_client, client_environment, create_key
-from .test_clients import is_empty, read_numbers
+from .helpers import boto_client, client_environment, create_key, is_empty, read_numbers
 
 PLAN = {
     "colors": ["red", "blue"], "groups": 3, "interval": 0.1, "visibility": 3, "receives": 5,
