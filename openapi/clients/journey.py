@@ -12,19 +12,10 @@ import ssl
 import sys
 
 from tertulia_client import AuthenticatedClient, Client
-from tertulia_client.api.messages import (
-    ack_message,
-    extend_lease,
-    receive_messages,
-    send_messages,
-)
+from tertulia_client.api.messages import ack_message, extend_lease, receive_messages, send_messages
 from tertulia_client.api.queues import put_queue
 from tertulia_client.api.sessions import create_session, delete_current_session
-from tertulia_client.api.subscriptions import (
-    ack_subscription_message,
-    put_subscription,
-    receive_subscription_messages,
-)
+from tertulia_client.api.subscriptions import ack_subscription_message, put_subscription, receive_subscription_messages
 from tertulia_client.api.topics import publish_messages, put_topic
 from tertulia_client.api.users import get_current_user, register_user
 from tertulia_client.models import (

@@ -16,7 +16,16 @@
 CPU time is the total for the three nodes and excludes the clients. Requires Linux.
 """
 
-import argparse, contextlib, itertools, json, os, statistics, subprocess, sys, threading, time
+import argparse
+import contextlib
+import itertools
+import json
+import os
+import statistics
+import subprocess
+import sys
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -118,7 +127,8 @@ def compare(label, options, measure_binary):
     rounds = [[measure_binary(binary) for binary in options.binaries[::step]][::step] for step in steps]
     medians = [{name: statistics.median(run[name] for run in runs) for name in runs[0]} for runs in zip(*rounds)]
     for binary, results in zip(options.binaries, medians):
-        ratio = lambda name: f" ({results[name] / medians[0][name]:.2f})" if results is not medians[0] else ""
+        def ratio(name):
+            return f" ({results[name] / medians[0][name]:.2f})" if results is not medians[0] else ""
         print(f"{label:<15} {binary}: " + ", ".join(f"{value:.4g} {name}{ratio(name)}" for name, value in results.items()),
               flush=True)
 
@@ -263,7 +273,8 @@ def soak(options):
     step, messages_per_step = options.minutes, options.backlog // 20
     with running_cluster(options.binary) as cluster, ThreadPoolExecutor(1) as background:
         cluster.nodes[0].admin.expect(201, "PUT", "/v1/queues/backlog", {})
-        fill = lambda: run_bench(cluster, f"--no-consume --batch 100 --rate {messages_per_step // step}", step, "backlog")
+        def fill():
+            return run_bench(cluster, f"--no-consume --batch 100 --rate {messages_per_step // step}", step, "backlog")
 
         def drain():
             started, batches = time.monotonic(), messages_per_step // 100

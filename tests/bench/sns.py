@@ -10,7 +10,12 @@ Prints the medians, and their ratios to that of one subscription.
 CPU time is the total for the three nodes and excludes the clients. Nobody receives from the queues.
 """
 
-import argparse, contextlib, json, statistics, sys, urllib.parse
+import argparse
+import contextlib
+import json
+import statistics
+import sys
+import urllib.parse
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))

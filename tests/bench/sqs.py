@@ -10,7 +10,16 @@ CPU time is the total for the three nodes and excludes the clients. All three AP
 the same HTTP client. Signing is part of that client, because a slower SDK would leave the nodes fewer writes to combine.
 """
 
-import argparse, contextlib, hashlib, hmac, json, re, statistics, sys, time, urllib.parse
+import argparse
+import contextlib
+import hashlib
+import hmac
+import json
+import re
+import statistics
+import sys
+import time
+import urllib.parse
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))

@@ -30,7 +30,12 @@ def once(measure, **sandbox_options):
 
 
 def for_each_kind(measure):
-    return lambda options: all([BacklogRun(options, kind).execute(measure) for kind in options.kinds])
+    def run_all(options):
+        # A list, so that every kind is measured even after one has failed.
+        results = [BacklogRun(options, kind).execute(measure) for kind in options.kinds]
+        return all(results)
+
+    return run_all
 
 
 def draw_chart(options):

@@ -131,7 +131,8 @@ def test_slow_parsing(node):
     """Sends the bodies that are slowest to parse: only escape sequences, followed by an unknown field."""
     body = b'{"messages":[{"body":"' + b"\\n" * (10 * MIB) + b'","no such field":0}]}'
     with expect_bounded_impact(node, max_growth=USER_LIMIT):
-        send = lambda: node.client("mallory").request("POST", "/v1/queues/mallory/messages", body)
+        def send():
+            return node.client("mallory").request("POST", "/v1/queues/mallory/messages", body)
         run_concurrently(6, lambda _: [send() for _ in range(4)])
 
 
@@ -169,7 +170,8 @@ def test_costly_filters(node):
         client.expect(201, "PUT", f"{path}{n}", worst)
     batch = {"messages": [{"body": "", "routing_key": "a." * 126 + f"{n}"} for n in range(100)]}
     with expect_bounded_impact(node, max_growth=CACHE_BYTES):
-        publish = lambda: node.client("mallory").expect(201, "POST", "/v1/topics/t/messages", batch)
+        def publish():
+            return node.client("mallory").expect(201, "POST", "/v1/topics/t/messages", batch)
         run_concurrently(6, lambda _: [publish() for _ in range(3)])
 
 

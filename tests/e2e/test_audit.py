@@ -185,8 +185,10 @@ def test_frames_and_open_streams_record_their_denials(node):
         delete_key(alice, key_id)
     # An idle message stream would otherwise be authorized again only after 30 seconds.
     alice.expect(201, "POST", "/v1/queues/elsewhere/messages", {"messages": [{"body": "x"}]})
-    for key, key_id in keys.values():
+    for _, key_id in keys.values():
         wait_for_record(node, operation="reauthorize", outcome="denied", user="alice", credential=key_id)
+
+    key, key_id = list(keys.values())[-1]
     send_frame(open_stream(node, "/v1/connect"), op="hello", token=key[7:])
     wait_for_record(node, operation="hello", outcome="denied", credential=key_id)
 

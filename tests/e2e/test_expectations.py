@@ -243,7 +243,8 @@ def test_concurrent_reschedules_both_succeed_without_duplicating_the_message(nod
 
 def test_a_publish_that_matched_no_subscription_is_not_deduplicated(node):
     topic = Queue(node, "keyed", "/v1/topics/keyed")
-    outcome = lambda: [(it["status"], it["matched_subscriptions"]) for it in topic.send("x", key="1")]
+    def outcome():
+        return [(it["status"], it["matched_subscriptions"]) for it in topic.send("x", key="1")]
     assert outcome() == [("stored", 0)]
     early = Queue(node, "early", topic.path + "/subscriptions/early")
     assert outcome() == [("stored", 1)]
@@ -254,7 +255,8 @@ def test_a_publish_that_matched_no_subscription_is_not_deduplicated(node):
 
 @pytest.mark.gate
 def test_a_purge_clears_idempotency_keys(queue):
-    status = lambda: queue.send("x", key="1")[0]["status"]
+    def status():
+        return queue.send("x", key="1")[0]["status"]
     assert [status(), status()] == ["stored", "duplicate"]
     queue.expect(200, "DELETE", "/messages")
     assert [status(), status()] == ["stored", "duplicate"]
@@ -332,7 +334,8 @@ def test_expect_100_continue_is_supported(node, queue):
     for protocol in ("--http1.1", "--http2"):
         post = (queue.path + "/messages", protocol, "-H", "expect: 100-continue", "--expect100-timeout", "15", "-D", "-",
                 "-H", "content-type: application/json", "-d", '{"messages":[{"body":"x"}]}')
-        statuses = lambda *flags: re.findall(r"(?m)^HTTP/\S+ (\d+)", curl(node, *post, *flags))
+        def statuses(*flags):
+            return re.findall(r"(?m)^HTTP/\S+ (\d+)", curl(node, *post, *flags))
         assert statuses("-H", "authorization: " + node.authorization("victim")) == ["100", "201"]
         assert statuses()[-1] == "401"
 

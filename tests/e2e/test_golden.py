@@ -16,17 +16,7 @@ import pytest
 from harness import ROOT, wait_for_value, wait_until
 from harness.client import tls_context
 from harness.faults import reboot
-from harness.golden import (
-    GOLDEN,
-    REFUSED_VERSIONS,
-    VERSIONS,
-    api,
-    definitions,
-    differences,
-    is_released,
-    run,
-    without,
-)
+from harness.golden import GOLDEN, REFUSED_VERSIONS, VERSIONS, api, definitions, differences, is_released, run, without
 from helpers.golden_data import (
     TIMEOUT_SECONDS,
     bodies,

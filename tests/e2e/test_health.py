@@ -151,7 +151,8 @@ def test_repeated_errors_are_logged_with_a_count_and_probes_are_not_logged(node)
 def test_a_killed_node_causes_one_warning_per_peer_and_shows_in_the_metrics(nodes):
     first, second, third = nodes
     send(first, 3)
-    total = lambda name, nodes: sum(node.metrics()[name] for node in nodes)
+    def total(name, nodes):
+        return sum(node.metrics()[name] for node in nodes)
     wait_until("each message is counted once",
                lambda: total('tertulia_messages{state="ready"}', (first, second, third)) == 3)
     log_offsets = [len(node.log()) for node in (first, second)]
@@ -180,8 +181,10 @@ def test_every_node_counts_each_message_once_across_a_restart_and_a_kill(nodes):
     for count, name in enumerate(names, 1):
         first.admin.expect(201, "PUT", f"/v1/queues/{name}", {})
         send(second, count, queue=name)
-    stats = lambda node: node.admin.expect(200, "GET", "/v1/stats?sort=ready&limit=12")["items"]
-    ready_counts = lambda node: [(it["name"], it["ready"]) for it in stats(node)]
+    def stats(node):
+        return node.admin.expect(200, "GET", "/v1/stats?sort=ready&limit=12")["items"]
+    def ready_counts(node):
+        return [(it["name"], it["ready"]) for it in stats(node)]
     expected = [(name, count) for count, name in enumerate(names, 1)][::-1]
     wait_until("each node has the stats of all queues", lambda: all(ready_counts(node) == expected for node in nodes))
     with contextlib.closing(third.admin.send("GET", "/v1/events")) as connection:
@@ -196,7 +199,8 @@ def test_every_node_counts_each_message_once_across_a_restart_and_a_kill(nodes):
         send(first, 1, queue=name)
     wait_until("the remaining nodes have taken over",
                lambda: ready_counts(first) == [(name, count + 1) for name, count in expected])
-    samples = lambda: first.admin.expect(200, "GET", "/v1/stats/history")["samples"]
+    def samples():
+        return first.admin.expect(200, "GET", "/v1/stats/history")["samples"]
     wait_until("the history includes the new messages", lambda: samples()[-1]["ready"] == 90)
     # The rates may miss messages that arrive just before a replica takes over, but never count a message twice.
     arrived = round(10 * sum(sample["in_per_second"] for sample in samples()))
@@ -220,7 +224,8 @@ def test_queue_metrics_respect_permissions_and_are_bounded(node, client):
     # After a restart, the metrics must include queues that no client has used yet.
     node.kill()
     node.start()
-    visible_queues = lambda user: {name.split('"')[1] for name in node.metrics(user) if "queue=" in name}
+    def visible_queues(user):
+        return {name.split('"')[1] for name in node.metrics(user) if "queue=" in name}
     wait_until("all queues are counted", lambda: node.metrics("alice")["tertulia_queues_left_out"] == 6)
     assert (len(visible_queues("alice")), visible_queues("bob"), visible_queues(None)) == (200, {"small-0"}, set())
     states, metrics = ("ready", "leased", "delayed", "dead"), node.metrics("alice")
@@ -265,10 +270,13 @@ def test_a_node_runs_as_any_user_on_a_group_volume_with_a_read_only_root(sandbox
 def test_concurrent_logins_and_large_sends_fit_in_a_256_mb_container(sandbox):
     # The node reads its memory limit from the cgroup file. The limit is not enforced here, so the test checks the peak.
     node = add_admin_and_queue(sandbox.node().start(wrapper=memory_limit_wrapper(256_000_000)))
-    post = lambda path, body: node.admin.request("POST", f"/v1/queues/q/{path}", body).status
+    def post(path, body):
+        return node.admin.request("POST", f"/v1/queues/q/{path}", body).status
     with ThreadPoolExecutor(40) as pool:
-        produce = lambda: [post("messages", {"messages": [{"body": "x" * size}] * 100}) for size in [4_000, 10_000, 30_000] * 4]
-        consume = lambda: [post("leases", {"max_messages": 100, "auto_ack": True}) for _ in range(25)]
+        def produce():
+            return [post("messages", {"messages": [{"body": "x" * size}] * 100}) for size in [4_000, 10_000, 30_000] * 4]
+        def consume():
+            return [post("leases", {"max_messages": 100, "auto_ack": True}) for _ in range(25)]
         load = [pool.submit(work) for work in [produce] * 24 + [consume] * 4]
         logins = collections.Counter(pool.map(log_in_status, [node] * 16))
         statuses = collections.Counter(status for future in load for status in future.result())
@@ -393,5 +401,6 @@ def test_a_rolling_restart_behind_haproxy_fails_no_request(sandbox):
     print(f"  {3 * RESTART_ROUNDS} restarts, {len(sent)} sends, {len(settled)} acknowledgments, {len(failed)} requests failed")
     assert failed == []
     assert [id for id, count in collections.Counter(settled).items() if count > 1] == []
-    remaining = lambda: sum(nodes[0].admin.expect(200, "GET", "/v1/queues/q")["stats"][it] for it in ("ready", "leased", "delayed", "retrying"))
+    def remaining():
+        return sum(nodes[0].admin.expect(200, "GET", "/v1/queues/q")["stats"][it] for it in ("ready", "leased", "delayed", "retrying"))
     wait_until("no message is lost", lambda: settled and remaining() == len(sent) - len(settled))

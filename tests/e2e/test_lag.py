@@ -69,7 +69,8 @@ def test_only_a_replica_that_lacks_data_is_reported(cluster):
     victim = status(cluster.nodes[-1])["node"]
     cluster.nodes[-1].kill()
     first.admin.expect(201, "POST", "/v1/queues/everywhere/messages", {"messages": [{"body": "missed"}]})
-    view = lambda: next(it for it in status(first)["members"] if it["node"] == victim)
+    def view():
+        return next(it for it in status(first)["members"] if it["node"] == victim)
     wait_until("the lag is reported", lambda: view()["under_replicated_seconds"])
     member = view()
     assert member["under_replicated"] == member["replica_count"] == first.metrics()["tertulia_queues_under_replicated"]

@@ -6,11 +6,7 @@ import pytest
 
 from harness.golden import REFUSED_VERSIONS
 from helpers.golden_data import unpack
-from helpers.old_versions import (
-    COMMANDS,
-    address,
-    expect_rejection,
-)
+from helpers.old_versions import COMMANDS, address, expect_rejection
 
 pytestmark = [pytest.mark.gate, pytest.mark.parametrize("version", REFUSED_VERSIONS)]
 

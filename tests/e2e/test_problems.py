@@ -822,19 +822,19 @@ def check_rate_limits(client, alice, bob):
             break
     assert response.code == "quota-exceeded", response
     existing = {"username": "alice", "password": password_for("alice")}
-    for n in range(130):
+    for _ in range(130):
         response = client.call("POST", "/v1/users", existing)
         if response.code != "already-exists":
             break
     assert response.code == "rate-limited", response
     bad_login = {"username": "carol", "password": "wrong password"}
-    for n in range(12):
+    for _ in range(12):
         response = client.call("POST", "/v1/sessions", bad_login)
         if response.code != "bad-credentials":
             break
     assert response.code == "rate-limited", response
     # The username is now rate limited. Further attempts are cheap, but still count against the address.
-    for n in range(300):
+    for _ in range(300):
         client.http.expect(429, "POST", "/v1/sessions", bad_login)
     for operation in (o for o in client.operations if o.secured):
         client.problem("rate-limited", operation.method, path_of(operation), operation.example,

@@ -97,7 +97,8 @@ def populate(client):
     linked = due_after, time.time() + 5
     for _ in range(42):
         send(client, "queues/backlog", 100)
-    oldest = lambda: client.expect(200, "GET", "/v1/queues/backlog")["stats"]["oldest_age_seconds"]
+    def oldest():
+        return client.expect(200, "GET", "/v1/queues/backlog")["stats"]["oldest_age_seconds"]
     wait_until("the first messages are clearly older than the rest", lambda: oldest() >= 4)
     before = time.time()
     for name, count in (("backlog", 3), ("ready", 2), ("leased", 1), ("retrying", 1), ("dead", 1), ("payments", 1), ("refunds", 1)):
@@ -106,7 +107,8 @@ def populate(client):
     send(client, "queues/delayed", delay_seconds=3600)
     send(client, "queues/blocked", 3, group_id="g")
     send(client, "topics/news")
-    sent = collections.defaultdict(lambda times=(before, time.time()): times, {"queues/linked": linked})
+    default_times = before, time.time()
+    sent = collections.defaultdict(lambda: default_times, {"queues/linked": linked})
     remaining = 4200
     while remaining:
         remaining -= len(receive(client, "queues/backlog", max_messages=min(remaining, 100), auto_ack=True))

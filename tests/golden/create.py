@@ -22,9 +22,9 @@ import time
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-from harness import ROOT, Sandbox, dataset, exit_on_sigterm, new_secret, wait_until  # noqa: E402
-from harness.golden import DOCUMENTS, GOLDEN, api, differences, is_released, run  # noqa: E402
-from harness.tokens import TokenIssuer  # noqa: E402
+from harness import ROOT, Sandbox, dataset, exit_on_sigterm, new_secret, wait_until
+from harness.golden import DOCUMENTS, GOLDEN, api, differences, is_released, run
+from harness.tokens import TokenIssuer
 
 # A node remembers the addresses of its peers. No test listens on these, so the golden nodes cannot disturb one.
 PORTS = range(6_100, 7_000)

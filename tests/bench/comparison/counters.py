@@ -26,7 +26,7 @@ class Counters:
                 self._perf = subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
                                               stderr=subprocess.PIPE)
             except FileNotFoundError:
-                warnings.warn("install perf to count fsyncs and context switches")
+                warnings.warn("install perf to count fsyncs and context switches", stacklevel=2)
         # Waits until perf has attached.
         self._control("disable")
         return self
@@ -59,7 +59,7 @@ class Counters:
         rows = (line.split(";") for line in output.splitlines())
         counts = {row[2]: int(row[0]) for row in rows if len(row) > 2 and row[0].isdigit()}
         if counts.keys() != EVENTS.keys():
-            warnings.warn(f"perf could not count fsyncs and context switches:\n{output}")
+            warnings.warn(f"perf could not count fsyncs and context switches:\n{output}", stacklevel=2)
             return {}
         fields = dict.fromkeys(EVENTS.values(), 0)
         for event, field in EVENTS.items():

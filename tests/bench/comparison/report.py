@@ -99,7 +99,8 @@ def summary(results):
     for name, version in results["brokers"].items():
         # Some rows share RabbitMQ's runs.
         reports = {report["queue"]: report for runs in results["runs"].values() for report in runs[name]}.values()
-        total = lambda field: sum(report[field] for report in reports)
+        def total(field):
+            return sum(report[field] for report in reports)
         others = [report for row, runs in results["runs"].items() if row != "separate-acks" for report in runs[name]]
         acks = ", with separate acknowledgment requests" if any(it.get("separate_acks") for it in others) else ""
         lines.append(f"- {name}: {version}{acks}. Of {total('confirmed'):,} confirmed messages, {total('lost')} were lost and "

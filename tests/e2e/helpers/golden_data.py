@@ -3,7 +3,7 @@
 import json
 import subprocess
 import uuid
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from unittest import mock
 
 from harness import Client, basic_auth, wait_until
@@ -33,7 +33,7 @@ def check_credentials(node, expected):
         api(node, tenant["key"]["secret"])("GET", listing(f"queues/{name}"))
         node.bearer(tenant["revoked_key"], retry_interval=0.2).expect(401, "GET", "/v1/users/me")
         sqs = boto_client(node, tenant["key"], endpoint=f"http://127.0.0.1:{node.port}", attempts=5)
-        with mock.patch("botocore.auth.get_current_datetime", lambda: datetime.fromtimestamp(expected["killed_at"], timezone.utc)):
+        with mock.patch("botocore.auth.get_current_datetime", lambda: datetime.fromtimestamp(expected["killed_at"], UTC)):
             assert sqs.get_queue_url(QueueName=name)["QueueUrl"].endswith(name)
 
 

@@ -168,7 +168,7 @@ def test_presigned_url_allows_only_its_own_request(node, signed, create_queue):
 def test_expired_key(node):
     def create():
         """Fails if a starved node handles the request only after the expiry."""
-        expiry = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(seconds=2)
+        expiry = datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=2)
         response = node.client("bob").request("POST", "/v1/api-keys", {"name": "brief", "expires_at": expiry.isoformat()})
         return response.status == 201 and response.json
     key = wait_until("the key is created", create, TIMEOUT_SECONDS)

@@ -10,7 +10,16 @@ from botocore.exceptions import ClientError
 
 from harness import wait_until
 
-from .helpers import TIMEOUT_SECONDS, boto_client, client_environment, create_key, queue_arn, queue_name, raises, unique_name
+from .helpers import (
+    TIMEOUT_SECONDS,
+    boto_client,
+    client_environment,
+    create_key,
+    queue_arn,
+    queue_name,
+    raises,
+    unique_name,
+)
 
 both_types = pytest.mark.parametrize("fifo", [False, True], ids=["standard", "fifo"])
 both_actions = pytest.mark.parametrize("batch", [False, True], ids=["single", "batch"])

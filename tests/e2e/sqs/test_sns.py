@@ -250,13 +250,15 @@ def test_fifo_batch_at_max_bytes_skips_no_message(sns, sqs, client, create_queue
     queue = create_queue(fifo=True, ContentBasedDeduplication="true")
     if service == "sqs":
         limited, field = f"/v1/queues/{queue_name(queue)}", "MessageBody"
-        send = lambda entries: sqs.send_message_batch(QueueUrl=queue, Entries=entries)  # noqa: E731
+        def send(entries):
+            return sqs.send_message_batch(QueueUrl=queue, Entries=entries)
     else:
         attributes = {"FifoTopic": "true", "ContentBasedDeduplication": "true"}
         topic = sns.create_topic(Name=unique_name("topic") + ".fifo", Attributes=attributes)["TopicArn"]
         subscribe(sns, topic, queue, **RAW)
         limited, field = f"/v1/topics/{name_of(topic)}", "Message"
-        send = lambda entries: sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=entries)  # noqa: E731
+        def send(entries):
+            return sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=entries)
 
     bodies = {"1": "1" * 4000, "2": "2", "3": "3", "other": "other"}
     entries = [{"Id": name, field: body, "MessageGroupId": "g" if name.isdigit() else name} for name, body in bodies.items()]
