@@ -38,19 +38,26 @@ def executables(*arguments):
     """Maps the root file of each test target that these Cargo arguments select to its executable."""
     messages = map(json.loads, output("cargo", "test", "--locked", "--no-run", "--message-format=json", *arguments))
     # Only Cargo can start the executable of a macro crate. `unlisted_rust_files` would report any tests in one.
-    return {root_file(it["target"]): it["executable"] for it in messages
-            if it.get("executable") and it["profile"]["test"] and it["target"]["kind"] != ["proc-macro"]}
+    return {
+        root_file(it["target"]): it["executable"]
+        for it in messages
+        if it.get("executable") and it["profile"]["test"] and it["target"]["kind"] != ["proc-macro"]
+    }
 
 
 def rust_tests(*arguments):
     """Returns the tests that `cargo test` runs with these arguments."""
     split = arguments.index("--") if "--" in arguments else len(arguments)
     targets = executables(*(it for it in arguments[:split] if it != "--release"))
-    options = arguments[split + 1:]
+    options = arguments[split + 1 :]
 
     def listed(*extra):
-        return {f"{target} {line.removesuffix(': test')}" for target, program in targets.items()
-                for line in output(program, "--list", *options, *extra) if line.endswith(": test")}
+        return {
+            f"{target} {line.removesuffix(': test')}"
+            for target, program in targets.items()
+            for line in output(program, "--list", *options, *extra)
+            if line.endswith(": test")
+        }
 
     tests = listed() if "--include-ignored" in options else listed() - listed("--ignored")
     for option in options:
@@ -61,7 +68,17 @@ def rust_tests(*arguments):
 
 def e2e_tests(*arguments):
     paths = [] if any(it.startswith("tests/e2e") for it in arguments) else ["tests/e2e"]
-    lines = output("target/e2e/venv/bin/python", "-m", "pytest", "-c", "tests/pytest.ini", "--collect-only", "-q", *paths, *arguments)
+    lines = output(
+        "target/e2e/venv/bin/python",
+        "-m",
+        "pytest",
+        "-c",
+        "tests/pytest.ini",
+        "--collect-only",
+        "-q",
+        *paths,
+        *arguments,
+    )
     return {f"tests/{line}" for line in lines if re.match(r"e2e/\S+\.py::", line)}
 
 
@@ -86,13 +103,17 @@ def standalone_tests():
 def unlisted_rust_files():
     """Returns the test targets that list no test, and the files with tests in packages that `cargo test` does not build."""
     [metadata] = map(json.loads, output("cargo", "metadata", "--no-deps", "--format-version=1"))
-    targets = {str(root_file(it)) for package in metadata["packages"] for it in package["targets"] if it["kind"] == ["test"]}
+    targets = {
+        str(root_file(it)) for package in metadata["packages"] for it in package["targets"] if it["kind"] == ["test"]
+    }
     listed = {test.split()[0] for test in rust_tests(*ALL_TARGETS, "--", "--include-ignored")}
 
     def package(path):
         return next(parent for parent in Path(path).parents if (parent / "Cargo.toml").exists())
 
-    built = {package(it["manifest_path"]).relative_to(Path.cwd()) for it in metadata["packages"]} & set(map(package, listed))
+    built = {package(it["manifest_path"]).relative_to(Path.cwd()) for it in metadata["packages"]} & set(
+        map(package, listed)
+    )
     files = output("git", "grep", "-lE", r"^\s*#\[(tokio::)?test\b", "--", "*.rs")
     return (targets | {path for path in files if package(path) not in built}) - listed
 
@@ -102,13 +123,16 @@ def tests_of(script):
     for command in map(shlex.split, output("bash", script, "--commands")):
         arguments.update(command)
         if "cargo_test" in command:
-            rust |= rust_tests(*command[command.index("cargo_test") + 1:])
+            rust |= rust_tests(*command[command.index("cargo_test") + 1 :])
         elif "e2e" in command:
-            e2e |= e2e_tests(*command[command.index("e2e") + 2:])
+            e2e |= e2e_tests(*command[command.index("e2e") + 2 :])
     # The scripts in tests/e2e are run by the pytest module that names them.
     sources = "".join(Path(module).read_text() for module in modules(e2e))
-    standalone = {path for path in standalone_tests()
-                  if path in arguments or (path.startswith("tests/e2e/") and f'{Path(path).name}"' in sources)}
+    standalone = {
+        path
+        for path in standalone_tests()
+        if path in arguments or (path.startswith("tests/e2e/") and f'{Path(path).name}"' in sources)
+    }
     return rust, e2e, standalone
 
 

@@ -33,8 +33,14 @@ class Component(NamedTuple):
 
     def cyclonedx(self):
         purl = f"pkg:{self.kind}/{self.name}@{quote(self.version)}"
-        return {"type": "library", "bom-ref": purl, "name": self.name, "version": self.version, "purl": purl,
-                "licenses": [{"expression": self.license}]}
+        return {
+            "type": "library",
+            "bom-ref": purl,
+            "name": self.name,
+            "version": self.version,
+            "purl": purl,
+            "licenses": [{"expression": self.license}],
+        }
 
 
 def run(*command):
@@ -56,8 +62,16 @@ def standard_text(expression):
 
 def linked_packages(target):
     """Returns the metadata of the crates in the binary. `cargo metadata` alone includes the features of tests."""
-    tree = run("cargo", "tree", "--locked", "--package=tertulia", f"--target={target}", "--edges=normal,no-proc-macro",
-               "--prefix=none", "--color=never")
+    tree = run(
+        "cargo",
+        "tree",
+        "--locked",
+        "--package=tertulia",
+        f"--target={target}",
+        "--edges=normal,no-proc-macro",
+        "--prefix=none",
+        "--color=never",
+    )
     linked = set(re.findall(r"(?m)^(\S+) v(\S+)", tree))
     metadata = json.loads(run("cargo", "metadata", "--locked", "--format-version=1", f"--filter-platform={target}"))
     return [package for package in metadata["packages"] if (package["name"], package["version"]) in linked]
@@ -77,15 +91,27 @@ def javascript(poem_openapi):
     for name, version in sorted(set(re.findall(r"`([\w-]+)@([\d.]+)`", read(VENDOR / "README.md")))):
         yield Component("npm", name, version, licenses[name], [read(VENDOR / f"{name}.LICENSE")])
     bundle = read(Path(poem_openapi["manifest_path"]).parent / "src/ui/swagger_ui/swagger-ui-bundle.js")
-    notice = ("Copyright SmartBear Software Inc.\n"
-              "The notices of the libraries that it bundles are in swagger-ui-bundle.js.LICENSE.txt in its npm package.")
-    yield Component("npm", "swagger-ui-dist", re.search(r'PACKAGE_VERSION:"(.+?)"', bundle)[1], "Apache-2.0",
-                    [notice, standard_text("Apache-2.0")])
+    notice = (
+        "Copyright SmartBear Software Inc.\n"
+        "The notices of the libraries that it bundles are in swagger-ui-bundle.js.LICENSE.txt in its npm package."
+    )
+    yield Component(
+        "npm",
+        "swagger-ui-dist",
+        re.search(r'PACKAGE_VERSION:"(.+?)"', bundle)[1],
+        "Apache-2.0",
+        [notice, standard_text("Apache-2.0")],
+    )
 
 
 def runtime_libraries(target):
-    yield Component("generic", "rust-std", run(os.environ.get("RUSTC", "rustc"), "--version").split()[1],
-                    "MIT OR Apache-2.0", ["Copyright The Rust Project Contributors", standard_text("Apache-2.0")])
+    yield Component(
+        "generic",
+        "rust-std",
+        run(os.environ.get("RUSTC", "rustc"), "--version").split()[1],
+        "MIT OR Apache-2.0",
+        ["Copyright The Rust Project Contributors", standard_text("Apache-2.0")],
+    )
     arch = "arm64" if target.startswith("aarch64") else "amd64"
     package = f"libc6-dev:{arch}" if target.startswith(platform.machine()) else f"libc6-dev-{arch}-cross"
     version = run("dpkg-query", "--show", "--showformat=${Version}", package).partition("cross")[0]
@@ -109,9 +135,13 @@ def main(target, directory):
     crates = [crate(package) for package in packages if package["source"]]
     components = [*runtime_libraries(target), *javascript(by_name["poem-openapi"]), *crates]
     product = Component("generic", "tertulia", by_name["tertulia"]["version"], by_name["tertulia"]["license"], [])
-    bom = {"bomFormat": "CycloneDX", "specVersion": "1.5", "version": 1,
-           "metadata": {"component": product.cyclonedx() | {"type": "application"}},
-           "components": [component.cyclonedx() for component in components]}
+    bom = {
+        "bomFormat": "CycloneDX",
+        "specVersion": "1.5",
+        "version": 1,
+        "metadata": {"component": product.cyclonedx() | {"type": "application"}},
+        "components": [component.cyclonedx() for component in components],
+    }
     Path(directory, "sbom.cdx.json").write_text(json.dumps(bom, indent=2) + "\n")
     Path(directory, "THIRD-PARTY-NOTICES").write_text(notices(components), encoding="utf-8")
 

@@ -58,9 +58,7 @@ anonymous = Client(base_url=urls[0], verify_ssl=tls)
 credentials = {"username": "alice", "password": "correct horse"}
 ok(register_user.sync_detailed(client=anonymous, body=Registration(**credentials)))
 session = ok(create_session.sync_detailed(client=anonymous, body=SessionRequest(**credentials)))
-one, two, three = (
-    AuthenticatedClient(base_url=url, token=session.token, verify_ssl=tls) for url in urls
-)
+one, two, three = (AuthenticatedClient(base_url=url, token=session.token, verify_ssl=tls) for url in urls)
 
 # Send through the first node, then receive and extend the lease through the second.
 ok(put_queue.sync_detailed("orders", client=one, body=QueueConfig(lease_seconds=60)))
@@ -86,9 +84,7 @@ ok(put_subscription.sync_detailed("news", "sports", client=one, body=sports))
 news = SendRequest(messages=[OutgoingMessage(body="goal", routing_key="sports.football")])
 published = ok(publish_messages.sync_detailed("news", client=one, body=news))
 assert published.results[0].matched_subscriptions == 1, published
-(message,) = ok(
-    receive_subscription_messages.sync_detailed("news", "sports", client=three, body=options)
-).messages
+(message,) = ok(receive_subscription_messages.sync_detailed("news", "sports", client=three, body=options)).messages
 assert message.body == "goal", message
 ok(ack_subscription_message.sync_detailed("news", "sports", message.receipt, client=one))
 

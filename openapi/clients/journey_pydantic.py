@@ -42,8 +42,12 @@ def client_for(url, token=None):
 def events(client, queue):
     """Yields the messages of an event stream. The generated method would block until EOF."""
     request = client.param_serialize(
-        "GET", "/v1/queues/{queue}/stream", {"queue": queue}, [("max_in_flight", 1)],
-        {"Accept": "text/event-stream"}, auth_settings=["bearer"],
+        "GET",
+        "/v1/queues/{queue}/stream",
+        {"queue": queue},
+        [("max_in_flight", 1)],
+        {"Accept": "text/event-stream"},
+        auth_settings=["bearer"],
     )
     response = client.call_api(*request).response
     try:
@@ -86,9 +90,7 @@ SubscriptionsApi(one).put_subscription("news", "sports", sports)
 news = SendRequest(messages=[OutgoingMessage(body="goal", routing_key="sports.football")])
 published = TopicsApi(one).publish_messages("news", news)
 assert published.results[0].matched_subscriptions == 1, published
-received = SubscriptionsApi(three).receive_subscription_messages(
-    "news", "sports", receive_request=options
-)
+received = SubscriptionsApi(three).receive_subscription_messages("news", "sports", receive_request=options)
 (message,) = received.messages
 assert message.body == "goal", message
 SubscriptionsApi(one).ack_subscription_message("news", "sports", message.receipt)

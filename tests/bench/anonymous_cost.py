@@ -45,11 +45,25 @@ MEMORY_BYTES_MAX = (48 // 2 + 3 * 32) * MIB
 PACED_RATE, PACED_BURST = 50, 100
 # The limit on one address's invalid OIDC tokens in ten seconds.
 OIDC_FAILURES_MAX = 100
-PACED = ["/", "/console/all.js", "/console/all.css", "/docs", "/docs/", "/docs/websocket", "/openapi.json",
-         "/openapi.yaml", "/mom/docs/", "/mom/openapi.json", "/mom/openapi.yaml", "/metrics"]
+PACED = [
+    "/",
+    "/console/all.js",
+    "/console/all.css",
+    "/docs",
+    "/docs/",
+    "/docs/websocket",
+    "/openapi.json",
+    "/openapi.yaml",
+    "/mom/docs/",
+    "/mom/openapi.json",
+    "/mom/openapi.yaml",
+    "/metrics",
+]
 JSON = ("content-type", "application/json")
-UPGRADE = (b"GET /v1/connect HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: websocket\r\n"
-           b"sec-websocket-version: 13\r\nsec-websocket-key: a2V5\r\nsec-websocket-protocol: tertulia.v1\r\n\r\n")
+UPGRADE = (
+    b"GET /v1/connect HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: websocket\r\n"
+    b"sec-websocket-version: 13\r\nsec-websocket-key: a2V5\r\nsec-websocket-protocol: tertulia.v1\r\n\r\n"
+)
 
 
 def base64url(data):
@@ -60,11 +74,17 @@ def oidc_settings(directory):
     """Configures an RSA key and a P-384 key, whose signatures are the slowest to check. Each is named after its algorithm."""
     command = "openssl ecparam -name secp384r1 -genkey -noout | openssl ec -pubout -outform DER"
     point = subprocess.run(command, shell=True, check=True, capture_output=True).stdout[-96:]
-    keys = [{"kid": "ES384", "kty": "EC", "crv": "P-384", "x": base64url(point[:48]), "y": base64url(point[48:])},
-            {"kid": "RS256", "kty": "RSA", "e": "AQAB", "n": base64url(b"\xff" + os.urandom(510) + b"\xff")}]
+    keys = [
+        {"kid": "ES384", "kty": "EC", "crv": "P-384", "x": base64url(point[:48]), "y": base64url(point[48:])},
+        {"kid": "RS256", "kty": "RSA", "e": "AQAB", "n": base64url(b"\xff" + os.urandom(510) + b"\xff")},
+    ]
     (path := directory / "jwks.json").write_text(json.dumps({"keys": keys}))
-    settings = {"ISSUER": "https://id.example.com", "AUDIENCE": "tertulia", "JWKS_FILE": path,
-                "MAPPINGS": "[{ group = 'users', role = 'user' }]"}
+    settings = {
+        "ISSUER": "https://id.example.com",
+        "AUDIENCE": "tertulia",
+        "JWKS_FILE": path,
+        "MAPPINGS": "[{ group = 'users', role = 'user' }]",
+    }
     return {f"AUTH__OIDC__{name}": value for name, value in settings.items()}
 
 
@@ -75,9 +95,16 @@ def forged_token(algorithm, key_id=None):
 
 
 def signature_cases():
-    tokens = {"RSA-4096": forged_token("RS256"), "P-384": forged_token("ES384"), "unknown key": forged_token("ES384", "unknown")}
+    tokens = {
+        "RSA-4096": forged_token("RS256"),
+        "P-384": forged_token("ES384"),
+        "unknown key": forged_token("ES384", "unknown"),
+    }
     for name, token in tokens.items():
-        yield f"OIDC signature, {name}", lambda it, token=token: it.requests("GET", "/v1/queues", [("authorization", token)])
+        yield (
+            f"OIDC signature, {name}",
+            lambda it, token=token: it.requests("GET", "/v1/queues", [("authorization", token)]),
+        )
 
 
 class Attacker:
@@ -169,10 +196,18 @@ class Attacker:
 def route_cases(node):
     def random_tail(token):
         return "Bearer " + token[:4] + base64url(os.urandom(32))
+
     key = node.admin.expect(201, "POST", "/v1/api-keys", {"name": "sample"})["secret"]
-    credentials = {"no credentials": None, "session": random_tail(node.tokens["admin"]), "API key": random_tail(key),
-                   "JWT": forged_token("ES384"), "Basic": basic_auth("unknown", "a wrong guess")}
-    routes = [("GET", path) for path in PACED + ["/v1/connect", "/console/unknown", "/v1/unknown"]] + [("OPTIONS", "/v1/queues")]
+    credentials = {
+        "no credentials": None,
+        "session": random_tail(node.tokens["admin"]),
+        "API key": random_tail(key),
+        "JWT": forged_token("ES384"),
+        "Basic": basic_auth("unknown", "a wrong guess"),
+    }
+    routes = [("GET", path) for path in PACED + ["/v1/connect", "/console/unknown", "/v1/unknown"]] + [
+        ("OPTIONS", "/v1/queues")
+    ]
     for document in ("/openapi.json", "/mom/openapi.json"):
         for path, methods in node.client().expect(200, "GET", document)["paths"].items():
             routes += [(it.upper(), path) for it in methods if it in ("get", "put", "post", "patch", "delete")]
@@ -188,6 +223,7 @@ def sqs_cases(node):
 
     def post(path="/", body=b"{}", key=known, count=4, **options):
         return lambda it: it.requests("POST", path, forged_signature(key, **options), body, count)
+
     many_names = ";".join([*(f"a{n:05}" for n in range(8_000)), "host", "x-amz-target"])
     yield "SQS: no signature", lambda it: it.requests("GET", "/000000000000/a")
     yield "SQS: unknown access key id", post(key="TK" + os.urandom(16).hex().upper(), count=32)
@@ -209,14 +245,19 @@ def decoding_cases():
     def guess(it):
         body = {"username": os.urandom(8).hex(), "password": "a wrong guess"}
         return it.requests("POST", "/v1/sessions", [JSON], json.dumps(body).encode(), count=1)
+
     empty_blocks = gzip.compress(b"")[:10] + bytes.fromhex("0208208000") * 12_000 + b"\x03" + bytes(9)
     marks = "a" + "\u0301\u0316" * 10_000
     yield "body: password guess", guess
     yield "body: gzip, empty blocks", post(empty_blocks, headers=[JSON, ("content-encoding", "gzip")])
     for path in ("/v1/sessions", "/loginUser"):
-        for label, value in (("nesting", b"[" * 30_000 + b"]" * 30_000), ("one huge number", b"9" * 60_000 + b".5e-9"),
-                             ("many numbers", b"[" + b"1e2," * 15_000 + b"0]"), ("escapes", b'"' + b"\\ud83d" * 10_000 + b'"'),
-                             ("null fields", b"{" + b'"":null,' * 7_500 + b'"":0}')):
+        for label, value in (
+            ("nesting", b"[" * 30_000 + b"]" * 30_000),
+            ("one huge number", b"9" * 60_000 + b".5e-9"),
+            ("many numbers", b"[" + b"1e2," * 15_000 + b"0]"),
+            ("escapes", b'"' + b"\\ud83d" * 10_000 + b'"'),
+            ("null fields", b"{" + b'"":null,' * 7_500 + b'"":0}'),
+        ):
             yield f"body: JSON {label}, {path}", post(b'{"ttl_seconds":' + value + b"}", path)
     form = [("content-type", "application/x-www-form-urlencoded")]
     yield "body: empty form fields", post(b"&" * 60_000, "/loginUser", form)
@@ -234,9 +275,13 @@ def http1_cases():
     def chunked(chunks):
         head = b"POST /v1/sessions HTTP/1.1\r\nhost: a\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n"
         return lambda it: it.http1(head + chunks + b"\r\n")
+
     get = b"GET /a HTTP/1.1\r\nhost: a\r\n"
     yield "HTTP/1.1: pipelining", lambda it: it.http1((get + b"\r\n") * 199 + get + b"connection: close\r\n\r\n", 200)
-    yield "HTTP/1.1: many fields", lambda it: it.http1((get + b"a:\r\n" * 98 + b"\r\n") * 99 + get + b"connection: close\r\n\r\n", 100)
+    yield (
+        "HTTP/1.1: many fields",
+        lambda it: it.http1((get + b"a:\r\n" * 98 + b"\r\n") * 99 + get + b"connection: close\r\n\r\n", 100),
+    )
     yield "HTTP/1.1: one-byte chunks", chunked(b"1\r\n \r\n" * 5_000 + b"0\r\n")
     yield "HTTP/1.1: chunk extensions", chunked((b"1;" + b"a" * 150 + b"\r\n \r\n") * 100 + b"0\r\n")
     yield "HTTP/1.1: trailers", chunked(b"0\r\n" + (b"a: " + b"b" * 150 + b"\r\n") * 99)
@@ -255,20 +300,31 @@ def http2_cases():
 
     def resize(size):
         return frame(SETTINGS, 0, 0, struct.pack(">HI", http2.INITIAL_WINDOW_SIZE, size))
+
     # The Huffman code of "0" is five zero bits. Each byte 0x93 below decodes to a whole field.
     huffman = b"\x00\x01a\xff\x91\x4d" + bytes(10_000)
     cases = {
         "DATA of one byte": repeat(frame(DATA, 0, 1, b" "), first=opened),
         "DATA, empty": repeat(frame(DATA, 0, 1), 100, opened),
         "DATA, padded": repeat(frame(DATA, PADDED, 1, b"\xff " + bytes(255)), first=opened),
-        "DATA between unknown frames": repeat(frame(DATA, 0, 1, b" ") + frame(UNKNOWN, 0, 0, bytes(16_000)), 100, opened),
+        "DATA between unknown frames": repeat(
+            frame(DATA, 0, 1, b" ") + frame(UNKNOWN, 0, 0, bytes(16_000)), 100, opened
+        ),
         "HEADERS of three bytes": each_stream(lambda n: frame(HEADERS, END_HEADERS | END_STREAM, n, b"\x83\x87\x85")),
         "HEADERS, indexed fields": each_stream(lambda n: http2.request(n, probe + b"\x93" * 3_000)),
         "HEADERS, Huffman": each_stream(lambda n: http2.request(n, probe + huffman)),
         "HEADERS as trailers": each_stream(
-            lambda n: frame(HEADERS, END_HEADERS, n, login) + frame(HEADERS, END_HEADERS | END_STREAM, n, b"\x93" * 3_000)),
+            lambda n: (
+                frame(HEADERS, END_HEADERS, n, login) + frame(HEADERS, END_HEADERS | END_STREAM, n, b"\x93" * 3_000)
+            )
+        ),
         "CONTINUATION": each_stream(
-            lambda n: frame(HEADERS, END_STREAM, n, probe) + frame(CONTINUATION, 0, n) * 5 + frame(CONTINUATION, END_HEADERS, n)),
+            lambda n: (
+                frame(HEADERS, END_STREAM, n, probe)
+                + frame(CONTINUATION, 0, n) * 5
+                + frame(CONTINUATION, END_HEADERS, n)
+            )
+        ),
         "PRIORITY": repeat(frame(PRIORITY, 0, 1, bytes(5))),
         "RST_STREAM": each_stream(lambda n: frame(HEADERS, END_HEADERS, n, login) + frame(RESET, 0, n, cancel)),
         "SETTINGS": repeat(frame(SETTINGS, 0, 0)),
@@ -287,6 +343,7 @@ def websocket_cases():
     def masked(first, payload=b""):
         length = struct.pack("B", 0x80 | len(payload)) if len(payload) < 126 else struct.pack(">BH", 0xFE, len(payload))
         return bytes([first]) + length + bytes(4) + payload
+
     cases = {
         "hello with an invalid token": (masked(0x81, b'{"op":"hello","token":"tts_a"}'), 1),
         "large text": (masked(0x81, b'{"op":"hello","ref":[' + b"0," * 30_000 + b"0]}"), 1),
@@ -307,11 +364,20 @@ def transport_cases(node):
         with contextlib.suppress(ssl.SSLWantReadError):
             context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost").do_handshake()
         return outgoing.read()
+
     hello = client_hello(ssl.TLSVersion.TLSv1_3)
-    inputs = {"no data": b"", "plain HTTP": b"GET / HTTP/1.1\r\n\r\n", "TLS 1.3 handshake": hello,
-              "TLS 1.2 handshake": client_hello(ssl.TLSVersion.TLSv1_2),
-              "TLS records of one byte": b"".join(b"\x16\x03\x01\x00\x01" + bytes([it]) for it in b"\x01\x00\xff\xf0" + bytes(5_000))}
-    for (name, port), (label, data) in itertools.product((("client", node.port), ("cluster", node.peer_port)), inputs.items()):
+    inputs = {
+        "no data": b"",
+        "plain HTTP": b"GET / HTTP/1.1\r\n\r\n",
+        "TLS 1.3 handshake": hello,
+        "TLS 1.2 handshake": client_hello(ssl.TLSVersion.TLSv1_2),
+        "TLS records of one byte": b"".join(
+            b"\x16\x03\x01\x00\x01" + bytes([it]) for it in b"\x01\x00\xff\xf0" + bytes(5_000)
+        ),
+    }
+    for (name, port), (label, data) in itertools.product(
+        (("client", node.port), ("cluster", node.peer_port)), inputs.items()
+    ):
         yield f"{name} port: {label}", lambda it, data=data, port=port: it.tcp(data, port)
     for size in (1, 100, 1_400):
         yield f"cluster port: UDP, {size} bytes", lambda it, size=size: it.udp(size)
@@ -336,7 +402,10 @@ class Cost:
         return self.name.partition(",")[0].removeprefix("GET ") in PACED
 
     def is_expensive(self, reference):
-        factors = self.per_byte / reference.per_byte, self.cpu_seconds / self.count / (reference.cpu_seconds / reference.count)
+        factors = (
+            self.per_byte / reference.per_byte,
+            self.cpu_seconds / self.count / (reference.cpu_seconds / reference.count),
+        )
         return min(factors) > OUTLIER_FACTOR
 
     def verdict(self, reference):
@@ -352,8 +421,10 @@ class Cost:
         return "paced" if is_paced else "OUTLIER (CPU)"
 
     def __str__(self):
-        return (f"{self.cpu_seconds / self.count * 1e6:10.1f} {self.per_byte * 1e9:10.0f} "
-                f"{self.memory_growth / MIB:8.1f}  {self.name}")
+        return (
+            f"{self.cpu_seconds / self.count * 1e6:10.1f} {self.per_byte * 1e9:10.0f} "
+            f"{self.memory_growth / MIB:8.1f}  {self.name}"
+        )
 
 
 def measure(node, name, attack, source, cpu_seconds, count_min=1):
@@ -385,22 +456,36 @@ def main():
         node.register("admin")
         sources = (f"127.1.{n // 250}.{1 + n % 250}" for n in itertools.count())
 
-        reference = measure(node, "reference: GET /unknown", lambda it: it.requests("GET", "/unknown"), next(sources), 5 * args.seconds)
+        reference = measure(
+            node, "reference: GET /unknown", lambda it: it.requests("GET", "/unknown"), next(sources), 5 * args.seconds
+        )
 
         def run(*cases):
             for name, attack in itertools.chain(*cases):
                 if re.search(args.only, name):
                     # Basic and JWT cases share an address, so that they soon reach its limits on failures.
-                    cost = measure(node, name, attack, "127.0.0.2" if re.search("Basic|JWT", name) else next(sources), args.seconds)
+                    cost = measure(
+                        node, name, attack, "127.0.0.2" if re.search("Basic|JWT", name) else next(sources), args.seconds
+                    )
                     if "JWT" in name and cost.is_expensive(reference):
                         # The limit's window may just have started over.
                         cost = measure(node, name, attack, "127.0.0.2", args.seconds, count_min=10 * OIDC_FAILURES_MAX)
                     if cost.is_paced_route and cost.is_expensive(reference) and not cost.hashes:
                         cost = measure(node, name, attack, next(sources), 0, count_min=2 * PACED_BURST)
                     yield cost
+
         routes = sorted(run(route_cases(node)), key=lambda it: -it.per_byte)
-        others = list(run(signature_cases(), sqs_cases(node), decoding_cases(), http1_cases(),
-                          http2_cases(), websocket_cases(), transport_cases(node)))
+        others = list(
+            run(
+                signature_cases(),
+                sqs_cases(node),
+                decoding_cases(),
+                http1_cases(),
+                http2_cases(),
+                websocket_cases(),
+                transport_cases(node),
+            )
+        )
         assert not sandbox.panics(), sandbox.panics()
     ordinary = [it for it in routes if not it.verdict(reference)]
     hidden = [] if args.all else ordinary[10:]

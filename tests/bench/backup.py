@@ -33,7 +33,7 @@ def start(sandbox, size):
 
 def fill(node, queues, options):
     batch = max(1, min(100, 4 * MIB // options.message_bytes))
-    text = base64.b64encode(os.urandom(options.message_bytes)).decode()[:options.message_bytes]
+    text = base64.b64encode(os.urandom(options.message_bytes)).decode()[: options.message_bytes]
     body = json.dumps({"messages": [{"body": text}] * batch})
     batches = max(1, options.mib * MIB // (batch * options.message_bytes))
 
@@ -41,14 +41,20 @@ def fill(node, queues, options):
         with closing(node.client("alice", keep_alive=True, timeout=60, retry_interval=0.2)) as client:
             for number in range(sender, batches, SENDERS):
                 assert client.expect(201, "POST", f"{queues[number % len(queues)]}/messages", body)["failed_count"] == 0
+
     for queue in queues:
         node.admin.expect(201, "PUT", queue, {"max_message_bytes": options.message_bytes})
     run_concurrently(SENDERS, send)
 
 
 def measure(sandbox, action, file, nodes):
-    env = {"TERTULIA_TOKEN": nodes[0].tokens["alice"], "TERTULIA_PASSPHRASE": "only for a benchmark",
-           "TERTULIA_ENDPOINT": nodes[0].url, "TERTULIA_CA": str(nodes[0].ca_file), "HOME": str(sandbox.directory)}
+    env = {
+        "TERTULIA_TOKEN": nodes[0].tokens["alice"],
+        "TERTULIA_PASSPHRASE": "only for a benchmark",
+        "TERTULIA_ENDPOINT": nodes[0].url,
+        "TERTULIA_CA": str(nodes[0].ca_file),
+        "HOME": str(sandbox.directory),
+    }
     for node in nodes:
         # Resets the peak.
         Path(f"/proc/{node.process.pid}/clear_refs").write_text("5")
@@ -58,8 +64,11 @@ def measure(sandbox, action, file, nodes):
     seconds, process.returncode = time.monotonic() - started, os.waitstatus_to_exitcode(status)
     assert process.returncode == 0, sandbox.log(action)
     mib, peak = file.stat().st_size / MIB, max(node.memory("VmHWM") for node in nodes) / MIB
-    print(f"{action:>8}: {seconds:7.1f} s, {mib / seconds:6.1f} MiB/s of a {mib:.0f} MiB file; peak memory: "
-          f"command {usage.ru_maxrss / 1024:.0f} MiB, largest node {peak:.0f} MiB", flush=True)
+    print(
+        f"{action:>8}: {seconds:7.1f} s, {mib / seconds:6.1f} MiB/s of a {mib:.0f} MiB file; peak memory: "
+        f"command {usage.ru_maxrss / 1024:.0f} MiB, largest node {peak:.0f} MiB",
+        flush=True,
+    )
 
 
 def count(node, queues):
@@ -73,7 +82,9 @@ def main():
     parser.add_argument("--mib", type=int, default=500, help="the total size of the bodies (default: 500)")
     parser.add_argument("--message-bytes", type=int, default=4096, help="the size of a body (default: 4096)")
     parser.add_argument("--queues", type=int, default=4, help="the number of queues (default: 4)")
-    parser.add_argument("--nodes", type=int, choices=(1, 3, 5), default=3, help="the size of both clusters (default: 3)")
+    parser.add_argument(
+        "--nodes", type=int, choices=(1, 3, 5), default=3, help="the size of both clusters (default: 3)"
+    )
     options = parser.parse_args()
     exit_on_sigterm()
     queues = [f"/v1/queues/backlog-{number}" for number in range(options.queues)]

@@ -37,11 +37,21 @@ QUEUE_NAMES = (f"q{n}" for n in itertools.count())
 
 def install_tools(options):
     """Builds or installs whatever the options do not point to."""
+
     def run(*command):
         subprocess.run(command, check=True, stdout=sys.stderr)
+
     if not options.load:
-        run("cargo", "build", "--release", "--locked", "--manifest-path", HERE / "load/Cargo.toml",
-            "--target-dir", TOOLS / "load")
+        run(
+            "cargo",
+            "build",
+            "--release",
+            "--locked",
+            "--manifest-path",
+            HERE / "load/Cargo.toml",
+            "--target-dir",
+            TOOLS / "load",
+        )
         options.load = TOOLS / "load/release/load"
     if not options.rabbitmq and not options.without_rabbitmq:
         options.rabbitmq = TOOLS / "rabbitmq"
@@ -73,7 +83,10 @@ def running(name, size, options, results):
 def running_all(size, options, results, with_tls=False):
     """Runs a cluster of every broker, so that their measurements can alternate."""
     with contextlib.ExitStack() as clusters:
-        yield {name: clusters.enter_context(running(name, size, options, results)) for name in broker_names(options, with_tls)}
+        yield {
+            name: clusters.enter_context(running(name, size, options, results))
+            for name in broker_names(options, with_tls)
+        }
 
 
 def repeated(flag, values):
@@ -89,12 +102,24 @@ def run_load(broker, flags, endpoints, options, queue=None, fault=None, seconds=
     """Runs the load generator on a new queue and returns its report. `fault` is called during the measurement."""
     queue = queue or next(QUEUE_NAMES)
     program = [options.python, HERE / "comparison/python_load.py"] if "--library" in flags else [options.load]
-    command = [*program, *flags, "--queue", queue, "--warm-up", str(options.warm_up),
-               "--seconds", str(seconds or options.seconds),
-               *repeated("--endpoint", endpoints), *repeated("--pid", [] if fault else broker.pids), *["--drain"] * options.drain]
+    command = [
+        *program,
+        *flags,
+        "--queue",
+        queue,
+        "--warm-up",
+        str(options.warm_up),
+        "--seconds",
+        str(seconds or options.seconds),
+        *repeated("--endpoint", endpoints),
+        *repeated("--pid", [] if fault else broker.pids),
+        *["--drain"] * options.drain,
+    ]
     env = broker.env | {"PYTHONPATH": str(ROOT / "src/sdk/python")}
-    with (Counters(broker.pids if with_counters else []) as counters,
-          subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process):
+    with (
+        Counters(broker.pids if with_counters else []) as counters,
+        subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process,
+    ):
         errors = []
         try:
             read_until(process.stderr, "measuring", errors)
@@ -122,7 +147,7 @@ def throughput(options, results):
     """Starts each cluster once. While one is measured, the others are idle."""
     with running_all(3, options, results, with_tls=not options.without_rabbitmq_tls) as brokers:
         for round_number in range(options.rounds):
-            runs, order = {}, list(brokers.items())[::-1 if round_number % 2 else 1]
+            runs, order = {}, list(brokers.items())[:: -1 if round_number % 2 else 1]
             for key, (name, broker) in itertools.product(options.workloads, order):
                 workload = workloads.WORKLOADS[key]
                 flags = broker.flags(workload)
@@ -130,8 +155,9 @@ def throughput(options, results):
                 if (name, seconds, *flags) not in runs:
                     wait_until_idle(brokers.values())
                     endpoints = broker.endpoints if workload.has_many_queues else broker.fastest_endpoints
-                    runs[name, seconds, *flags] = run_load(broker, flags, endpoints, options, seconds=seconds,
-                                                           with_counters=not options.without_counters)
+                    runs[name, seconds, *flags] = run_load(
+                        broker, flags, endpoints, options, seconds=seconds, with_counters=not options.without_counters
+                    )
                 record(results, key, name, runs[name, seconds, *flags])
             yield
         # A binary that is instrumented for profiling writes its profile only if it exits cleanly.
@@ -149,8 +175,14 @@ def failover(options, results):
                 victim, flags = broker.prepare_failover(queue)
                 healthy = [endpoint for n, endpoint in enumerate(broker.endpoints) if n != victim]
                 wait_until_idle([broker])
-                run = run_load(broker, broker.flags(workloads.FAILOVER) + flags, healthy, options, queue,
-                               lambda: os.kill(broker.pids[victim], FAULTS[fault]))
+                run = run_load(
+                    broker,
+                    broker.flags(workloads.FAILOVER) + flags,
+                    healthy,
+                    options,
+                    queue,
+                    lambda: os.kill(broker.pids[victim], FAULTS[fault]),
+                )
                 record(results, fault, name, run)
         yield
 
@@ -179,7 +211,9 @@ def parse_options():
             if unknown := set(text.split(",")) - set(choices):
                 raise argparse.ArgumentTypeError(f"unknown: {', '.join(unknown)}")
             return text.split(",")
+
         add(flag, type=parse, default=list(choices), metavar="LIST", help=f"any of {', '.join(choices)} (default: all)")
+
     add("binaries", nargs="+", metavar="[NAME=]BINARY", help="Tertulia builds; the charts show the last one")
     add_list("--parts", PARTS)
     add_list("--workloads", workloads.WORKLOADS)
@@ -192,15 +226,26 @@ def parse_options():
     add("--sustained-seconds", type=float, default=60, help="the same for the workload `sustained` (default: 60)")
     add("--warm-up", type=float, default=1, help="the minimum warm-up in seconds (default: 1)")
     add("--drain", action="store_true", help="receive the messages of send-only workloads instead of counting them")
-    add("--acks", choices=["auto", "combined", "separate"], default="auto", help="whether receives carry the acknowledgments")
+    add(
+        "--acks",
+        choices=["auto", "combined", "separate"],
+        default="auto",
+        help="whether receives carry the acknowledgments",
+    )
     add("--receive-keys", action="store_true", help="send an Idempotency-Key with each receive")
     add("--without-rabbitmq", action="store_true", help="compare only the Tertulia builds")
     add("--without-rabbitmq-tls", action="store_true", help="leave out RabbitMQ with TLS")
     add("--without-counters", action="store_true", help="do not count fsyncs and context switches")
     add("--rabbitmq", type=path, metavar="DIR", help="a conda environment with rabbitmq-server")
     add("--rabbitmq-clients", choices=["leader", "all"], default="leader", help="the nodes that its clients connect to")
-    add("--rabbitmq-setting", type=lambda text: text.split("=", 1), action="append", default=[], metavar="KEY=VALUE",
-        help=f"a line for rabbitmq.conf, in addition to {RABBITMQ_SETTINGS}")
+    add(
+        "--rabbitmq-setting",
+        type=lambda text: text.split("=", 1),
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help=f"a line for rabbitmq.conf, in addition to {RABBITMQ_SETTINGS}",
+    )
     add("--erlang-flags", default=ERLANG_FLAGS, help="default: %(default)s")
     add("--load", type=path, metavar="BINARY", help="a build of tests/bench/load")
     add("--python", type=path, metavar="BINARY", help=f"an interpreter that has {' and '.join(PYTHON_PACKAGES)}")

@@ -40,8 +40,11 @@ def main():
     binary = parser.parse_args().binary
     exit_on_sigterm()
     raise_open_file_limit()
-    for label, load in (("10,000 connections", open_connections), ("10,000 long polls", open_long_polls),
-                        ("1,000 event streams", open_event_streams)):
+    for label, load in (
+        ("10,000 connections", open_connections),
+        ("10,000 long polls", open_long_polls),
+        ("1,000 event streams", open_event_streams),
+    ):
         with Sandbox(binary) as sandbox:
             node = sandbox.node().start()
             idle = node.memory()

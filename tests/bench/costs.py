@@ -74,8 +74,17 @@ def bench_command(cluster, flags, seconds, queue, generator=None):
     """Returns the command line and the environment for `tertulia bench`. `generator` defaults to the nodes' binary."""
     first, endpoints = cluster.nodes[0], [f"--endpoint={node.url}" for node in cluster.nodes]
     binary = Path(generator or first.binary).resolve()
-    command = [binary, "bench", *endpoints, f"--ca={first.ca_file}", f"--queue={queue}", "--json",
-               f"--size={MESSAGE_BYTES}", f"--seconds={seconds}", *flags.split()]
+    command = [
+        binary,
+        "bench",
+        *endpoints,
+        f"--ca={first.ca_file}",
+        f"--queue={queue}",
+        "--json",
+        f"--size={MESSAGE_BYTES}",
+        f"--seconds={seconds}",
+        *flags.split(),
+    ]
     return command, {"TERTULIA_BENCH_TOKEN": cluster.tokens["alice"], "LLVM_PROFILE_FILE": os.devnull}
 
 
@@ -95,16 +104,21 @@ def for_each(cluster, work, items, clients=CLIENTS):
     def run_client(n):
         node = cluster.nodes[n % len(cluster.nodes)]
         with contextlib.closing(node.client(keep_alive=True, retry_interval=0.1)) as client:
+
             def call(method, path, body, user="alice"):
                 headers = {"authorization": node.authorization(user)}
                 return client.expect(range(200, 300), method, f"/v1/queues/{path}", body, headers)
+
             for item in iter(next_item, None):
                 work(call, item)
+
     run_concurrently(clients, run_client)
 
 
 def consume(call, queue, count, wait_seconds=5, **options):
-    leased = call("POST", f"{queue}/leases", {"max_messages": count, "wait_seconds": wait_seconds}, **options)["messages"]
+    leased = call("POST", f"{queue}/leases", {"max_messages": count, "wait_seconds": wait_seconds}, **options)[
+        "messages"
+    ]
     if leased:
         call("POST", f"{queue}/settlements", {"ack": [message["receipt"] for message in leased]}, **options)
     return len(leased)
@@ -116,8 +130,14 @@ def measure(binary, generator, flags, seconds):
         before = resource_usage(cluster)
         report = run_bench(cluster, flags, seconds, generator=generator)
         cpu, flushes, written = ((end - start) / report["sent"] for end, start in zip(resource_usage(cluster), before))
-    return {"CPU µs": cpu, "flushes": flushes, "KB/node": written, "sent/s": report["sends_per_second"],
-            "p50 ms": report["send_p50_ms"], "p99 ms": report["send_p99_ms"]}
+    return {
+        "CPU µs": cpu,
+        "flushes": flushes,
+        "KB/node": written,
+        "sent/s": report["sends_per_second"],
+        "p50 ms": report["send_p50_ms"],
+        "p99 ms": report["send_p99_ms"],
+    }
 
 
 def compare(label, options, measure_binary):
@@ -127,10 +147,15 @@ def compare(label, options, measure_binary):
     rounds = [[measure_binary(binary) for binary in options.binaries[::step]][::step] for step in steps]
     medians = [{name: statistics.median(run[name] for run in runs) for name in runs[0]} for runs in zip(*rounds)]
     for binary, results in zip(options.binaries, medians):
+
         def ratio(name):
             return f" ({results[name] / medians[0][name]:.2f})" if results is not medians[0] else ""
-        print(f"{label:<15} {binary}: " + ", ".join(f"{value:.4g} {name}{ratio(name)}" for name, value in results.items()),
-              flush=True)
+
+        print(
+            f"{label:<15} {binary}: "
+            + ", ".join(f"{value:.4g} {name}{ratio(name)}" for name, value in results.items()),
+            flush=True,
+        )
 
 
 def table(options):
@@ -145,8 +170,11 @@ def measure_throughput(cluster, generator):
     batches, counts, started = (single["sent"] + batched["sent"]) // 100, [], time.monotonic()
     # `tertulia bench` does not acknowledge messages from earlier runs.
     for_each(cluster, lambda call, _: counts.append(consume(call, "q", 100)), range(batches), clients=6)
-    return {"sent/s": single["sends_per_second"], "sent/s in batches": batched["sends_per_second"],
-            "consumed/s": sum(counts) / (time.monotonic() - started)}
+    return {
+        "sent/s": single["sends_per_second"],
+        "sent/s in batches": batched["sends_per_second"],
+        "consumed/s": sum(counts) / (time.monotonic() - started),
+    }
 
 
 def measure_restart(node):
@@ -154,8 +182,13 @@ def measure_restart(node):
     started = time.monotonic()
     node.spawn().wait_until_ready(interval=0.005)
     ready = time.monotonic()
-    assert node.client("alice").expect(200, "POST", "/v1/queues/q/leases", {"wait_seconds": 20, "auto_ack": True})["messages"]
-    return {"ms until ready": (ready - started) * 1000, "ms until the first delivery": (time.monotonic() - started) * 1000}
+    assert node.client("alice").expect(200, "POST", "/v1/queues/q/leases", {"wait_seconds": 20, "auto_ack": True})[
+        "messages"
+    ]
+    return {
+        "ms until ready": (ready - started) * 1000,
+        "ms until the first delivery": (time.monotonic() - started) * 1000,
+    }
 
 
 def backlog(options):
@@ -164,7 +197,9 @@ def backlog(options):
     with contextlib.ExitStack() as stack:
         clusters = {binary: stack.enter_context(running_cluster(binary)) for binary in options.binaries}
         for cluster in clusters.values():
-            for_each(cluster, lambda call, _: call("POST", "q/messages", batch), range(options.backlog // 100), clients=6)
+            for_each(
+                cluster, lambda call, _: call("POST", "q/messages", batch), range(options.backlog // 100), clients=6
+            )
         compare("throughput", options, lambda binary: measure_throughput(clusters[binary], generator))
         compare("restart", options, lambda binary: measure_restart(clusters[binary].nodes[0]))
 
@@ -179,13 +214,19 @@ def latency(options):
             report = run_bench(cluster, LOADS["100-per-second"], options.seconds)
             work = {name: now - before[name] for name, now in background_work(third).items()}
             p50, p99 = report["send_p50_ms"], report["send_p99_ms"]
-            print(f"{label:<15} p50 {p50:.1f} ms, p99 {p99:.1f} ms ({p99 / p50:.1f}x p50), max {report['send_max_ms']:.0f} ms; "
-                  + ", ".join(f"{count:,.0f} {name}" for name, count in work.items()), flush=True)
+            print(
+                f"{label:<15} p50 {p50:.1f} ms, p99 {p99:.1f} ms ({p99 / p50:.1f}x p50), max {report['send_max_ms']:.0f} ms; "
+                + ", ".join(f"{count:,.0f} {name}" for name, count in work.items()),
+                flush=True,
+            )
             assert not counter or work[counter] > 0, f"no {counter} during the probe: increase --seconds or --backlog"
 
         def fill(count, queues=("backlog",)):
             for queue in itertools.islice(itertools.cycle(queues), count // 100):
-                first.admin.expect(201, "POST", f"/v1/queues/{queue}/messages", {"messages": [{"body": "x" * MESSAGE_BYTES}] * 100})
+                first.admin.expect(
+                    201, "POST", f"/v1/queues/{queue}/messages", {"messages": [{"body": "x" * MESSAGE_BYTES}] * 100}
+                )
+
         first.admin.expect(201, "PUT", "/v1/queues/backlog", {})
         probe("baseline")
         fill(10_000)
@@ -217,17 +258,21 @@ def background_work(node):
     metrics = node.metrics()
     # Older binaries export this metric under the second name.
     names = ("tertulia_checkpoint_duration_seconds_count", "tertulia_checkpoint_seconds_count")
-    return {"checkpoints": sum(metrics.get(name, 0) for name in names),
-            "messages repaired": metrics.get("tertulia_messages_repaired_total", 0),
-            "segments freed": -metrics.get("tertulia_journal_segments", 0)}
+    return {
+        "checkpoints": sum(metrics.get(name, 0) for name in names),
+        "messages repaired": metrics.get("tertulia_messages_repaired_total", 0),
+        "segments freed": -metrics.get("tertulia_journal_segments", 0),
+    }
 
 
 def round_trip_cost(cluster, queues, count=8_000):
     """Returns the CPU microseconds to send, receive and ack one unbatched message, cycling through `queues`."""
+
     def round_trip(call, target):
         queue, user = target
         call("POST", f"{queue}/messages", {"messages": [{"body": "x" * MESSAGE_BYTES}]}, user=user)
         consume(call, queue, 1, user=user)
+
     targets = itertools.cycle(queues)
     for_each(cluster, round_trip, itertools.islice(targets, count // 4))
     before = cpu_seconds(cluster)
@@ -241,6 +286,7 @@ def chart(options):
     def add_bar(label, cost):
         print(f"{label}: {cost:.0f} µs", flush=True)
         bars.append((label, cost))
+
     with running_cluster(options.binary) as cluster:
         one = [("q", "alice")]
         add_bar("1 queue", round_trip_cost(cluster, one))
@@ -261,11 +307,14 @@ def chart(options):
     rows = "".join(
         f'<text x="210" y="{64 + 28 * n}" text-anchor="end">{label}</text>'
         f'<rect x="220" y="{50 + 28 * n}" width="{cost * scale:.0f}" height="18" fill="#3b6ea5"/>'
-        f'<text x="{228 + cost * scale:.0f}" y="{64 + 28 * n}">{cost:,.0f} µs</text>\n' for n, (label, cost) in enumerate(bars))
+        f'<text x="{228 + cost * scale:.0f}" y="{64 + 28 * n}">{cost:,.0f} µs</text>\n'
+        for n, (label, cost) in enumerate(bars)
+    )
     options.file.write_text(
         f'<svg xmlns="http://www.w3.org/2000/svg" width="710" height="{60 + 28 * len(bars)}" font-family="sans-serif" '
         'font-size="13">\n<rect width="100%" height="100%" fill="white"/>\n<text x="16" y="26" font-weight="bold">'
-        f"Total CPU time of three nodes to send, receive and acknowledge one unbatched message</text>\n{rows}</svg>\n")
+        f"Total CPU time of three nodes to send, receive and acknowledge one unbatched message</text>\n{rows}</svg>\n"
+    )
 
 
 def soak(options):
@@ -273,6 +322,7 @@ def soak(options):
     step, messages_per_step = options.minutes, options.backlog // 20
     with running_cluster(options.binary) as cluster, ThreadPoolExecutor(1) as background:
         cluster.nodes[0].admin.expect(201, "PUT", "/v1/queues/backlog", {})
+
         def fill():
             return run_bench(cluster, f"--no-consume --batch 100 --rate {messages_per_step // step}", step, "backlog")
 
@@ -282,10 +332,12 @@ def soak(options):
             def consume_paced(call, n):
                 time.sleep(max(0, started + step * n / batches - time.monotonic()))
                 consume(call, "backlog", 100, wait_seconds=0)
+
             for_each(cluster, consume_paced, range(batches), 4)
 
         def backlog_size():
             return cluster.nodes[0].admin.expect(200, "GET", "/v1/queues/backlog")["stats"]["ready"]
+
         for n in range(60):
             work = background.submit(fill if n < 20 else drain if backlog_size() else lambda: None)
             # The backlog's load and the machine's speed vary, so the first sixth of each step measures the capacity again.
@@ -294,23 +346,43 @@ def soak(options):
             report = run_bench(cluster, LOADS["end-to-end"] + f" --rate {int(0.8 * capacity)}", step - step // 6)
             work.result()
             disk = max(sum(path.stat().st_blocks for path in node.data_dir.rglob("*")) for node in cluster.nodes) >> 11
-            print(f"{n + 1:2}: {backlog_size():9,} waiting, {max(node.memory() for node in cluster.nodes) // MIB:4} MiB of memory, "
-                  f"{disk:5} MiB of disk, {report['sends_per_second']:5.0f}/s of {capacity:5.0f}, "
-                  f"p50 {report['send_p50_ms']:6.1f} ms, p99 {report['send_p99_ms']:6.1f} ms, "
-                  f"{full['errors_total'] + report['errors_total']} errors, {full['lost'] + report['lost']} lost", flush=True)
+            print(
+                f"{n + 1:2}: {backlog_size():9,} waiting, {max(node.memory() for node in cluster.nodes) // MIB:4} MiB of memory, "
+                f"{disk:5} MiB of disk, {report['sends_per_second']:5.0f}/s of {capacity:5.0f}, "
+                f"p50 {report['send_p50_ms']:6.1f} ms, p99 {report['send_p99_ms']:6.1f} ms, "
+                f"{full['errors_total'] + report['errors_total']} errors, {full['lost'] + report['lost']} lost",
+                flush=True,
+            )
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     subparsers = parser.add_subparsers(required=True)
     for run, arguments in {
-        table: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 5}, "--generator": {},
-                "--seconds": {"type": int, "default": 5}, "--loads": {"default": ",".join(LOADS)}},
-        backlog: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 15}, "--generator": {},
-                  "--backlog": {"type": int, "default": 1_000_000}},
-        latency: {"binary": {}, "--seconds": {"type": int, "default": 20}, "--backlog": {"type": int, "default": 100_000}},
+        table: {
+            "binaries": {"nargs": "+"},
+            "--rounds": {"type": int, "default": 5},
+            "--generator": {},
+            "--seconds": {"type": int, "default": 5},
+            "--loads": {"default": ",".join(LOADS)},
+        },
+        backlog: {
+            "binaries": {"nargs": "+"},
+            "--rounds": {"type": int, "default": 15},
+            "--generator": {},
+            "--backlog": {"type": int, "default": 1_000_000},
+        },
+        latency: {
+            "binary": {},
+            "--seconds": {"type": int, "default": 20},
+            "--backlog": {"type": int, "default": 100_000},
+        },
         chart: {"binary": {}, "file": {"type": Path}},
-        soak: {"binary": {}, "--minutes": {"type": int, "default": 60}, "--backlog": {"type": int, "default": 5_000_000}},
+        soak: {
+            "binary": {},
+            "--minutes": {"type": int, "default": 60},
+            "--backlog": {"type": int, "default": 5_000_000},
+        },
     }.items():
         subparser = subparsers.add_parser(run.__name__)
         subparser.set_defaults(run=run)

@@ -31,7 +31,10 @@ def live_bytes(cluster, queue):
 def print_sample(cluster, label, live):
     """Returns the size of the largest store. Every node has a replica of every queue."""
     sizes = [node.store_bytes() for node in cluster.nodes]
-    print(f"{label:>22}: live {live / MIB:5.1f} MiB, store {' / '.join(f'{it / MIB:.0f}' for it in sizes)} MiB", flush=True)
+    print(
+        f"{label:>22}: live {live / MIB:5.1f} MiB, store {' / '.join(f'{it / MIB:.0f}' for it in sizes)} MiB",
+        flush=True,
+    )
     return max(sizes)
 
 
@@ -44,7 +47,10 @@ def consume_batch(call, _):
 
 
 def fill_and_consume(cluster, message_bytes, backlog_bytes):
-    batches, body = range(backlog_bytes // (BATCH * message_bytes)), {"messages": [{"body": "x" * message_bytes}] * BATCH}
+    batches, body = (
+        range(backlog_bytes // (BATCH * message_bytes)),
+        {"messages": [{"body": "x" * message_bytes}] * BATCH},
+    )
     started = time.monotonic()
     costs.for_each(cluster, lambda call, _: call("POST", "backlog/messages", body), batches, CLIENTS)
     print_sample(cluster, f"filled in {time.monotonic() - started:.0f} s", live_bytes(cluster, "backlog"))
@@ -73,11 +79,15 @@ def measure(sandbox, case, size, backlog_bytes):
     for queue in ("backlog", "traffic"):
         admin.expect(201, "PUT", f"/v1/queues/{queue}", {})
     traffic = has_traffic and sandbox.spawn(
-        "traffic", *costs.bench_command(cluster, costs.LOADS["100-per-second"], 86_400, "traffic"))
+        "traffic", *costs.bench_command(cluster, costs.LOADS["100-per-second"], 86_400, "traffic")
+    )
     fill_and_consume(cluster, message_bytes, backlog_bytes)
     is_released = wait_for_release(cluster)
     assert not traffic or traffic.poll() is None, f"the traffic stopped early:\n{sandbox.log('traffic')}"
-    print("the space was released" if is_released else f"FAILED: still above the limit after {TIMEOUT_SECONDS} s", flush=True)
+    print(
+        "the space was released" if is_released else f"FAILED: still above the limit after {TIMEOUT_SECONDS} s",
+        flush=True,
+    )
     return is_released
 
 
@@ -85,7 +95,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), help="the cases (default: all)")
-    parser.add_argument("--nodes", nargs="+", type=int, choices=(1, 3), default=[1, 3], help="the cluster sizes (default: both)")
+    parser.add_argument(
+        "--nodes", nargs="+", type=int, choices=(1, 3), default=[1, 3], help="the cluster sizes (default: both)"
+    )
     parser.add_argument("--mib", type=int, default=200, help="the size of the backlog (default: 200)")
     options = parser.parse_args()
     exit_on_sigterm()

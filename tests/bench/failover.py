@@ -42,8 +42,19 @@ FAULTS = {
 PROXIED = {"cut-off", "outgoing-blocked", "incoming-blocked", "one-link-cut", "latency-100ms"}
 # How long each fault is observed. Those listed take longer to reach their final status.
 SECONDS = dict.fromkeys(FAULTS, 5) | dict.fromkeys(["freeze", "cut-off", "hung-disk", "slow-disk"], 8)
-COLUMNS = ["Fault", "Nodes", "Plain send", "Keyed send", "Grouped send", "Delivery", "Delivery through a link",
-           "Failed requests", "Duplicates", "Stalls", "Status"]
+COLUMNS = [
+    "Fault",
+    "Nodes",
+    "Plain send",
+    "Keyed send",
+    "Grouped send",
+    "Delivery",
+    "Delivery through a link",
+    "Failed requests",
+    "Duplicates",
+    "Stalls",
+    "Status",
+]
 
 
 def status(node):
@@ -100,15 +111,22 @@ def measure(sandbox, fault, size, seconds):
         wait_until("all messages are delivered", lambda: not traffic.undelivered(), DRAIN_TIMEOUT_SECONDS)
 
     # Include the messages that were in flight when the fault began.
-    messages = [it for it in traffic.sent_since(0) if not it.deliveries or max(it.finished, it.deliveries[0]) >= started]
+    messages = [
+        it for it in traffic.sent_since(0) if not it.deliveries or max(it.finished, it.deliveries[0]) >= started
+    ]
     for failure in traffic.failures[failures_before:][:3]:
         print(f"{fault}, {size} nodes: {failure}", file=sys.stderr)
     return [
-        fault, size, *(longest_send(messages, kind) for kind in ("plain", "keyed", "grouped")),
+        fault,
+        size,
+        *(longest_send(messages, kind) for kind in ("plain", "keyed", "grouped")),
         longest_delivery([it for it in messages if it.kind != "linked"]),
         longest_delivery([it for it in messages if it.kind == "linked"]),
-        len(traffic.failures) - failures_before, len(traffic.duplicates()),
-        f"{count_stalls(healthy) - stalls_before:.0f}" if STALLS_METRIC.encode() in sandbox.binary.read_bytes() else "-",
+        len(traffic.failures) - failures_before,
+        len(traffic.duplicates()),
+        f"{count_stalls(healthy) - stalls_before:.0f}"
+        if STALLS_METRIC.encode() in sandbox.binary.read_bytes()
+        else "-",
         "<br>".join(problems) or "healthy",
     ]
 
@@ -121,7 +139,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=Path)
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS), help="the faults (default: all)")
-    parser.add_argument("--nodes", nargs="+", type=int, choices=(3, 5), default=[3, 5], help="the cluster sizes (default: both)")
+    parser.add_argument(
+        "--nodes", nargs="+", type=int, choices=(3, 5), default=[3, 5], help="the cluster sizes (default: both)"
+    )
     parser.add_argument("--seconds", type=float, help="how long each fault is observed (default: 5 or 8)")
     args = parser.parse_args()
     exit_on_sigterm()

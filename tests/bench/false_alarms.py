@@ -167,7 +167,9 @@ class Run:
 def start_load(run, queues, seconds):
     """Starts one `tertulia bench` for each queue, and returns the processes."""
     for queue in queues:
-        run.cluster.nodes[0].admin.expect(201, "PUT", f"/v1/queues/{queue}", {"max_bytes": BACKLOG_BYTES_MAX // len(queues)})
+        run.cluster.nodes[0].admin.expect(
+            201, "PUT", f"/v1/queues/{queue}", {"max_bytes": BACKLOG_BYTES_MAX // len(queues)}
+        )
     flags = f"--in-flight {IN_FLIGHT // len(queues)} --consumers 3 --progress"
     return [run.sandbox.spawn(queue, *costs.bench_command(run.cluster, flags, seconds, queue)) for queue in queues]
 
@@ -206,9 +208,17 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary")
     parser.add_argument("--seconds", type=int, default=3600, help="the duration of the load (default: 3600)")
-    parser.add_argument("--grow", type=int, nargs="?", const=300, metavar="SECONDS",
-                        help="add two nodes this long before the end (300 if no value is given)")
-    parser.add_argument("--queues", type=int, default=4, help=f"queues that share the {IN_FLIGHT} concurrent sends (default: 4)")
+    parser.add_argument(
+        "--grow",
+        type=int,
+        nargs="?",
+        const=300,
+        metavar="SECONDS",
+        help="add two nodes this long before the end (300 if no value is given)",
+    )
+    parser.add_argument(
+        "--queues", type=int, default=4, help=f"queues that share the {IN_FLIGHT} concurrent sends (default: 4)"
+    )
     parser.add_argument("--port", type=int, help="the first of 100 ports to use (default: any free range)")
     options = parser.parse_args()
     exit_on_sigterm()

@@ -157,7 +157,8 @@ def open_long_polls(node, options, owners):
         return (
             f"POST /v1/queues/idle-{n}/leases HTTP/1.1\r\nhost: localhost\r\n"
             f"authorization: Bearer {token}\r\ncontent-type: application/json\r\n"
-            f"content-length: {len(body)}\r\n\r\n").encode() + body
+            f"content-length: {len(body)}\r\n\r\n"
+        ).encode() + body
 
     def connect(first, last):
         for n in range(first, last):

@@ -38,6 +38,7 @@ def cpu_microseconds(node, count, work):
         with closing(node.client("alice", keep_alive=True, retry_interval=0.05)) as client:
             for first in batches[index::CLIENTS]:
                 work(client, first)
+
     run_concurrently(CLIENTS, run_share)
     return (node.cpu_seconds() - started) * 1e6 / (len(batches) * BATCH)
 
@@ -45,7 +46,9 @@ def cpu_microseconds(node, count, work):
 def consume_batch(client, _):
     remaining = BATCH
     while remaining:
-        messages = client.expect(200, "POST", f"{QUEUE}/leases", {"max_messages": remaining, "wait_seconds": 15})["messages"]
+        messages = client.expect(200, "POST", f"{QUEUE}/leases", {"max_messages": remaining, "wait_seconds": 15})[
+            "messages"
+        ]
         assert messages, "the backlog was not delivered"
         client.expect(200, "POST", f"{QUEUE}/settlements", {"ack": [it["receipt"] for it in messages]})
         remaining -= len(messages)
@@ -72,8 +75,11 @@ def measure(node, case, count):
     consume_batch(node.start().client("alice", retry_interval=0.05), 0)
     restart_seconds, restarted = time.monotonic() - started, memory()
     consume_cost = cpu_microseconds(node, int(count * SAMPLE_SHARE), consume_batch)
-    print(f"{case:>8}: send {send_cost:.1f} µs, receive and ack {consume_cost:.1f} µs, restart {restart_seconds:.2f} s, "
-          f"memory {filled}, after the restart {restarted}", flush=True)
+    print(
+        f"{case:>8}: send {send_cost:.1f} µs, receive and ack {consume_cost:.1f} µs, restart {restart_seconds:.2f} s, "
+        f"memory {filled}, after the restart {restarted}",
+        flush=True,
+    )
 
 
 def measure_schedules(node, count):
@@ -97,9 +103,12 @@ def measure_schedules(node, count):
         while client.expect(200, "GET", queue)["stats"]["ready"] < BATCH:
             assert time.time() < tick + 60, "ticks are missing"
             time.sleep(0.1)
-    print(f"schedules: memory {resident / MIB:.0f} MiB ({(resident - empty_bytes) / count:.0f} B/schedule), "
-          f"idle {idle_share:.1%} of a core, {(node.cpu_seconds() - idle_cpu) * 1e6 / count:.0f} µs/tick, "
-          f"all sent after {time.time() - tick:.1f} s", flush=True)
+    print(
+        f"schedules: memory {resident / MIB:.0f} MiB ({(resident - empty_bytes) / count:.0f} B/schedule), "
+        f"idle {idle_share:.1%} of a core, {(node.cpu_seconds() - idle_cpu) * 1e6 / count:.0f} µs/tick, "
+        f"all sent after {time.time() - tick:.1f} s",
+        flush=True,
+    )
 
 
 def main():

@@ -60,7 +60,10 @@ def measure(cluster, key, topic, options):
     """Returns the CPU microseconds per publish."""
     with contextlib.ExitStack() as stack:
         nodes = (cluster.nodes[n % len(cluster.nodes)] for n in range(options.clients))
-        apis = [Sns(stack.enter_context(contextlib.closing(node.client(retry_interval=0.1).connect())), key) for node in nodes]
+        apis = [
+            Sns(stack.enter_context(contextlib.closing(node.client(retry_interval=0.1).connect())), key)
+            for node in nodes
+        ]
         admin = stack.enter_context(contextlib.closing(cluster.nodes[0].client("alice", retry_interval=0.1).connect()))
 
         def stats(path):
@@ -71,10 +74,16 @@ def measure(cluster, key, topic, options):
 
         expected = queued() + options.messages * topic.copies
         before = cpu_seconds(cluster)
-        run_concurrently(len(apis), lambda n: [topic.publish(apis[n], number) for number in range(n, options.messages, len(apis))])
-        wait_until("the topic is empty", lambda: stats(f"topics/{topic.name}")["messages"] == 0, timeout=600, interval=0.1)
+        run_concurrently(
+            len(apis), lambda n: [topic.publish(apis[n], number) for number in range(n, options.messages, len(apis))]
+        )
+        wait_until(
+            "the topic is empty", lambda: stats(f"topics/{topic.name}")["messages"] == 0, timeout=600, interval=0.1
+        )
         cost = (cpu_seconds(cluster) - before) * 1e6 / options.messages
-        wait_until(lambda: f"the queues hold {expected} messages, not {queued()}", lambda: queued() == expected, interval=1)
+        wait_until(
+            lambda: f"the queues hold {expected} messages, not {queued()}", lambda: queued() == expected, interval=1
+        )
         return cost
 
 
@@ -94,7 +103,10 @@ def main():
             node.admin.expect(201, "PUT", f"/v1/queues/q{n}", {})
         api = Sns(node.client(retry_interval=0.1), key)
         single = Topic(api, 1)
-        topics = [single, *(Topic(api, options.subscriptions, scope) for scope in ("MessageAttributes", "MessageBody", None))]
+        topics = [
+            single,
+            *(Topic(api, options.subscriptions, scope) for scope in ("MessageAttributes", "MessageBody", None)),
+        ]
         measure(cluster, key, single, options)
         # The copies of the last topic leave background work, so each topic finishes its rounds before the next one starts.
         costs = {}

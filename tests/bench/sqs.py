@@ -70,8 +70,10 @@ class SqsJson:
         signature = f"AWS4{self.key['secret_access_key']}".encode()
         for part in *scope.split("/"), f"AWS4-HMAC-SHA256\n{now}\n{scope}\n{digest}":
             signature = hmac.digest(signature, part.encode(), "sha256")
-        headers["authorization"] = (f"AWS4-HMAC-SHA256 Credential={self.key['access_key_id']}/{scope}, "
-                                    f"SignedHeaders={names}, Signature={signature.hex()}")
+        headers["authorization"] = (
+            f"AWS4-HMAC-SHA256 Credential={self.key['access_key_id']}/{scope}, "
+            f"SignedHeaders={names}, Signature={signature.hex()}"
+        )
         return headers
 
     def post(self, body, headers):
@@ -91,7 +93,10 @@ class SqsJson:
         self.call_for_each("SendMessage", "MessageBody", [BODY] * count)
 
     def receive(self, count):
-        return [message["ReceiptHandle"] for message in self.call("ReceiveMessage", MaxNumberOfMessages=count).get("Messages", [])]
+        return [
+            message["ReceiptHandle"]
+            for message in self.call("ReceiveMessage", MaxNumberOfMessages=count).get("Messages", [])
+        ]
 
     def delete(self, receipts):
         self.call_for_each("DeleteMessage", "ReceiptHandle", receipts)
@@ -101,7 +106,11 @@ class SqsQuery(SqsJson):
     name = "SQS, Query"
 
     def call(self, action, Entries=(), **fields):
-        fields |= {f"{action}RequestEntry.{n}.{name}": value for n, entry in enumerate(Entries, 1) for name, value in entry.items()}
+        fields |= {
+            f"{action}RequestEntry.{n}.{name}": value
+            for n, entry in enumerate(Entries, 1)
+            for name, value in entry.items()
+        }
         form = urllib.parse.urlencode({"Action": action, "Version": "2012-11-05", "QueueUrl": "q"} | fields)
         return self.post(form, {"content-type": "application/x-www-form-urlencoded"})
 
@@ -130,6 +139,7 @@ def measure(cluster, key, api_class, batch, requests):
         count = sum(run_concurrently(CLIENTS, lambda n: work(api_class(clients[n], key))))
         assert count == CLIENTS * per_client * batch, f"{work.__name__} handled {count} messages"
         return (cpu_seconds(cluster) - before) * 1e6 / count
+
     with contextlib.ExitStack() as stack:
         nodes = (cluster.nodes[n % len(cluster.nodes)] for n in range(CLIENTS))
         clients = [stack.enter_context(contextlib.closing(node.client(retry_interval=0.1).connect())) for node in nodes]
@@ -148,10 +158,16 @@ def main():
         key = cluster.nodes[0].admin.expect(201, "POST", "/v1/api-keys", {"name": "benchmark"})
         measure(cluster, key, Native, 1, options.requests)
         for batch in 1, 10:
-            rounds = [{api: measure(cluster, key, api, batch, options.requests) for api in apis} for _ in range(options.rounds)]
+            rounds = [
+                {api: measure(cluster, key, api, batch, options.requests) for api in apis}
+                for _ in range(options.rounds)
+            ]
             for step in rounds[0][Native]:
-                results = (f"{api.name} {statistics.median(run[api][step] for run in rounds):.0f} µs "
-                           f"({statistics.median(run[api][step] / run[Native][step] for run in rounds):.2f})" for api in apis)
+                results = (
+                    f"{api.name} {statistics.median(run[api][step] for run in rounds):.0f} µs "
+                    f"({statistics.median(run[api][step] / run[Native][step] for run in rounds):.2f})"
+                    for api in apis
+                )
                 print(f"{step}, {batch} per request: " + "; ".join(results), flush=True)
 
 

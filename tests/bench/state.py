@@ -76,29 +76,73 @@ COMMON = {"nodes": 3, "deadline_seconds": 240, "memory_limit_mib": None, "settin
 FILL = {"kinds": list(KINDS), "data": None, "sample": 3_000, "fill_seconds": 900, "deadline_seconds": 1_200}
 # The description, the function, and the options with their defaults.
 COMMANDS = {
-    "empty-receive": ("CPU time, memory and restart time as a backlog grows on three nodes",
-                      for_each_kind(BacklogRun.grow), FILL | {"sizes": [10_000, 100_000, 1_000_000]}),
-    "memory": ("the same with a larger backlog on one node",
-               for_each_kind(BacklogRun.grow), FILL | {"nodes": 1, "sizes": [100_000, 1_000_000, 5_000_000]}),
-    "restart": ("only the restart, with a backlog that --data has kept",
-                for_each_kind(BacklogRun.reopen), {"nodes": 1, "kinds": list(KINDS), "data": None}),
-    "search": ("the time to search a backlog, and the latency of deliveries meanwhile", for_each_kind(search),
-               {"kinds": ["delayed"], "data": None, "fill_seconds": 900, "deadline_seconds": 1_200, "sizes": [1_000_000],
-                "searches": [0, 1, 8], "requests": 200, "batch": 1}),
+    "empty-receive": (
+        "CPU time, memory and restart time as a backlog grows on three nodes",
+        for_each_kind(BacklogRun.grow),
+        FILL | {"sizes": [10_000, 100_000, 1_000_000]},
+    ),
+    "memory": (
+        "the same with a larger backlog on one node",
+        for_each_kind(BacklogRun.grow),
+        FILL | {"nodes": 1, "sizes": [100_000, 1_000_000, 5_000_000]},
+    ),
+    "restart": (
+        "only the restart, with a backlog that --data has kept",
+        for_each_kind(BacklogRun.reopen),
+        {"nodes": 1, "kinds": list(KINDS), "data": None},
+    ),
+    "search": (
+        "the time to search a backlog, and the latency of deliveries meanwhile",
+        for_each_kind(search),
+        {
+            "kinds": ["delayed"],
+            "data": None,
+            "fill_seconds": 900,
+            "deadline_seconds": 1_200,
+            "sizes": [1_000_000],
+            "searches": [0, 1, 8],
+            "requests": 200,
+            "batch": 1,
+        },
+    ),
     "subscriptions": ("CPU time as a topic gains subscriptions", once(subscriptions), {"sizes": [100, 1_000]}),
-    "keyed": ("keyed against plain traffic, with latency between the nodes; needs a C compiler",
-              once(flows.keyed), {"round_trips_ms": [2, 30], "keys": 1_000, "rounds": 3, "requests": 30, "batch": 100}),
-    "fifo": ("SQS FIFO traffic at a steady rate",
-             once(flows.fifo), {"rate": 200, "periods": 15, "period_seconds": 60, "deadline_seconds": 1_000}),
-    "idle-consumers": ("idle consumers on the nodes without a replica",
-                       once(flows.idle_consumers), {"nodes": 5, "consumers": 10_000, "seconds": 10}),
-    "many-nodes": ("light traffic through every node of a large cluster",
-                   once(flows.many_nodes, ports_per_node=2), {"nodes": 30, "seconds": 20, "interval_seconds": 0.5}),
-    "growth": ("failed requests while a cluster of three nodes grows", once(flows.growth, ports_per_node=2),
-               {"nodes": 9, "step": 6, "backlog": 6_000, "seconds": 10, "interval_seconds": 0.05}),
-    "noisy-neighbor": ("one user's latency and failures while another runs expensive loads; needs root", once(noisy_neighbor),
-                       {"loads": list(LOADS), "seconds": 12, "rate": 100, "connections": 8, "memory_limit_mib": 1_024,
-                        "deadline_seconds": 900}),
+    "keyed": (
+        "keyed against plain traffic, with latency between the nodes; needs a C compiler",
+        once(flows.keyed),
+        {"round_trips_ms": [2, 30], "keys": 1_000, "rounds": 3, "requests": 30, "batch": 100},
+    ),
+    "fifo": (
+        "SQS FIFO traffic at a steady rate",
+        once(flows.fifo),
+        {"rate": 200, "periods": 15, "period_seconds": 60, "deadline_seconds": 1_000},
+    ),
+    "idle-consumers": (
+        "idle consumers on the nodes without a replica",
+        once(flows.idle_consumers),
+        {"nodes": 5, "consumers": 10_000, "seconds": 10},
+    ),
+    "many-nodes": (
+        "light traffic through every node of a large cluster",
+        once(flows.many_nodes, ports_per_node=2),
+        {"nodes": 30, "seconds": 20, "interval_seconds": 0.5},
+    ),
+    "growth": (
+        "failed requests while a cluster of three nodes grows",
+        once(flows.growth, ports_per_node=2),
+        {"nodes": 9, "step": 6, "backlog": 6_000, "seconds": 10, "interval_seconds": 0.05},
+    ),
+    "noisy-neighbor": (
+        "one user's latency and failures while another runs expensive loads; needs root",
+        once(noisy_neighbor),
+        {
+            "loads": list(LOADS),
+            "seconds": 12,
+            "rate": 100,
+            "connections": 8,
+            "memory_limit_mib": 1_024,
+            "deadline_seconds": 900,
+        },
+    ),
 }
 
 
@@ -107,11 +151,16 @@ def main():
     subparsers = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
 
     def add_command(name, argument, description, run, defaults):
-        subparser = subparsers.add_parser(name, help=description, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+        subparser = subparsers.add_parser(
+            name, help=description, formatter_class=argparse.ArgumentDefaultsHelpFormatter
+        )
         subparser.set_defaults(run=run)
         subparser.add_argument(argument, type=Path)
         for option, default in defaults.items():
-            subparser.add_argument(f"--{option.replace('_', '-')}", **{"type": int, "default": default} | OPTIONS[option])
+            subparser.add_argument(
+                f"--{option.replace('_', '-')}", **{"type": int, "default": default} | OPTIONS[option]
+            )
+
     for name, (description, run, defaults) in COMMANDS.items():
         add_command(name, "binary", description, run, COMMON | defaults)
     add_command("chart", "file", "draws the backlogs in the results file", draw_chart, {"results": RESULTS})

@@ -17,15 +17,43 @@ from helpers import consume  # noqa: E402
 HERE = Path(__file__).parent
 # Modules start in this order, longest first, so that the workers finish at about the same time. The rest follow.
 LONGEST_FIRST = [
-    "console", "test_api_fuzzing", "test_generated_clients", "sdk", "test_swagger_ui", "test_security", "test_guides", "sqs",
-    "test_health", "test_helm", "test_hints", "test_schedules", "test_partial_failures", "test_rotation", "test_consume",
-    "test_streams", "test_webhooks", "test_backup", "test_expectations", "test_stats", "test_scheduling", "test_scripts",
-    "test_previous_release", "test_upgrade", "test_artifacts", "test_golden", "test_problems",
+    "console",
+    "test_api_fuzzing",
+    "test_generated_clients",
+    "sdk",
+    "test_swagger_ui",
+    "test_security",
+    "test_guides",
+    "sqs",
+    "test_health",
+    "test_helm",
+    "test_hints",
+    "test_schedules",
+    "test_partial_failures",
+    "test_rotation",
+    "test_consume",
+    "test_streams",
+    "test_webhooks",
+    "test_backup",
+    "test_expectations",
+    "test_stats",
+    "test_scheduling",
+    "test_scripts",
+    "test_previous_release",
+    "test_upgrade",
+    "test_artifacts",
+    "test_golden",
+    "test_problems",
 ]
 LOG_TAIL_LINES = 25
 CHROMIUM_FLAGS = [
-    "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--disable-background-networking",
-    "--disable-component-update", "--disable-sync", "--no-first-run",
+    "--no-sandbox",
+    "--disable-gpu",
+    "--disable-dev-shm-usage",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--no-first-run",
 ]
 OPEN_SANDBOXES = pytest.StashKey[list]()
 
@@ -34,7 +62,12 @@ def pytest_addoption(parser):
     add = parser.getgroup("tertulia").addoption
     add("--binary", type=Path, default=ROOT / "target/release/tertulia", help="the broker to test")
     add("--previous-binary", type=Path, help="the old binary for test_upgrade.py or test_previous_release.py")
-    add("--artifacts", type=Path, metavar="DIR", help="test this output of docker/release.sh instead of packaging the binary")
+    add(
+        "--artifacts",
+        type=Path,
+        metavar="DIR",
+        help="test this output of docker/release.sh instead of packaging the binary",
+    )
     add("--screenshots", type=Path, metavar="DIR", help="save screenshots of the console and of Swagger UI")
     add("--console-from-disk", action="store_true", help="serve the console from the sources instead of the binary")
     add("--console-queues", type=int, default=10_000, help="queues in the console's largest list: 100 to 10,000")
@@ -64,13 +97,17 @@ def pytest_collection_modifyitems(config, items):
     def group(item):
         return item.path.relative_to(HERE).parts[0].removesuffix(".py")
 
-    items.sort(key=lambda item: LONGEST_FIRST.index(group(item)) if group(item) in LONGEST_FIRST else len(LONGEST_FIRST))
+    items.sort(
+        key=lambda item: LONGEST_FIRST.index(group(item)) if group(item) in LONGEST_FIRST else len(LONGEST_FIRST)
+    )
     for item in items:
         # One worker runs a whole module or package, in order, so its tests can share nodes.
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(group(item)))
         if item.get_closest_marker("root") and os.geteuid() != 0:
-            item.add_marker(pytest.mark.skip(reason="needs root to mount file systems, create namespaces or switch users"))
+            item.add_marker(
+                pytest.mark.skip(reason="needs root to mount file systems, create namespaces or switch users")
+            )
         if group(item) == "sdk":
             item.add_marker(pytest.mark.timeout(900))
         if group(item) == "test_api_fuzzing":
@@ -92,6 +129,7 @@ def pytest_runtest_makereport(item):
 @pytest.fixture(scope="session")
 def open_sandbox(pytestconfig):
     """A context manager for a `Sandbox` whose logs appear in failure reports. For fixtures of any scope."""
+
     @contextlib.contextmanager
     def tracked_sandbox():
         with Sandbox(pytestconfig.option.binary) as sandbox:
@@ -100,6 +138,7 @@ def open_sandbox(pytestconfig):
                 yield sandbox
             finally:
                 pytestconfig.stash[OPEN_SANDBOXES].remove(sandbox)
+
     return tracked_sandbox
 
 
@@ -153,7 +192,9 @@ def tripwire():
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         # The SDK for JavaScript ignores proxies, but uses the general endpoint for a service that has none of its own.
         yield {"AWS_ENDPOINT_URL": url, "http_proxy": url, "https_proxy": url, "no_proxy": "localhost,127.0.0.1"}
-        assert select.select([listener], [], [], 0)[0] == [], "a client sent a request that was not addressed to the broker"
+        assert select.select([listener], [], [], 0)[0] == [], (
+            "a client sent a request that was not addressed to the broker"
+        )
 
 
 @pytest.fixture(scope="session")

@@ -19,8 +19,9 @@ class Operation:
         examples = [it["value"] for it in (content or {}).get("examples", {}).values()]
         self.example = examples[0] if examples else (content or {}).get("example")
         self.responses = {status: resolve(document, it) for status, it in definition["responses"].items()}
-        self.pattern = re.compile(re.sub(r"\{\w+\}", "[^/]+", re.escape(path).replace("\\{", "{")
-                                         .replace("\\}", "}")) + r"\Z")
+        self.pattern = re.compile(
+            re.sub(r"\{\w+\}", "[^/]+", re.escape(path).replace("\\{", "{").replace("\\}", "}")) + r"\Z"
+        )
 
     def problem_codes(self, status):
         content = self.responses.get(str(status), {}).get("content", {})
@@ -85,8 +86,7 @@ def schema_errors(document, schema, value, path="$"):
         return [f"{path} is null"]
     if "enum" in schema and value not in schema["enum"]:
         return [f"{path} is not one of {schema['enum']}"]
-    kinds = {"object": dict, "array": list, "string": str, "boolean": bool, "integer": int,
-             "number": (int, float)}
+    kinds = {"object": dict, "array": list, "string": str, "boolean": bool, "integer": int, "number": (int, float)}
     kind = kinds.get(schema.get("type"))
     if kind and (not isinstance(value, kind) or (kind is int and isinstance(value, bool))):
         return [f"{path} is not of type {schema['type']}"]
@@ -111,5 +111,9 @@ def schema_errors(document, schema, value, path="$"):
 
 
 def operations(document):
-    return [Operation(document, method, path, definition) for path, path_item in document["paths"].items()
-            for method, definition in path_item.items() if isinstance(definition, dict) and "operationId" in definition]
+    return [
+        Operation(document, method, path, definition)
+        for path, path_item in document["paths"].items()
+        for method, definition in path_item.items()
+        if isinstance(definition, dict) and "operationId" in definition
+    ]

@@ -19,18 +19,30 @@ ATTACKER = "127.0.0.2"
 # The number of connections, the streams on each, extra header fields, and the frames that follow a stream's head.
 UNREAD_BODIES = {
     "no_content_length": (200, 1, [], lambda n: frame(DATA, 0, n, bytes(16_000)) * 65),
-    "pinned_buffers": (5, 1, [("content-length", str(MIB))],
-                       lambda n: (frame(DATA, 0, n, bytes(256)) + frame(UNKNOWN, 0, 0, bytes(8_000))) * 4_095),
+    "pinned_buffers": (
+        5,
+        1,
+        [("content-length", str(MIB))],
+        lambda n: (frame(DATA, 0, n, bytes(256)) + frame(UNKNOWN, 0, 0, bytes(8_000))) * 4_095,
+    ),
     # Each byte decodes to a whole field.
     "trailers": (2, 125, [], lambda n: frame(HEADERS, END_HEADERS | END_STREAM, n, b"\x93" * 3_400)),
 }
 # The number of connections, and the frames that each one sends.
 IDLE_CONNECTIONS = {
     # Each request adds its path to the table, and an ignored frame makes the next one arrive in another buffer.
-    "hpack_table": (70, b"".join(http2.request(n, b"\x83\x87\x44\x02/a") + frame(UNKNOWN, 0, 0, bytes(8_000))
-                                 for n in range(1, 210, 2))),
-    "receive_queue": (150, frame(HEADERS, END_HEADERS, 1, http2.header_block("POST", "/a"))
-                      + frame(DATA, 0, 1, b" ") * 1_500 + frame(DATA, END_STREAM, 1)),
+    "hpack_table": (
+        70,
+        b"".join(
+            http2.request(n, b"\x83\x87\x44\x02/a") + frame(UNKNOWN, 0, 0, bytes(8_000)) for n in range(1, 210, 2)
+        ),
+    ),
+    "receive_queue": (
+        150,
+        frame(HEADERS, END_HEADERS, 1, http2.header_block("POST", "/a"))
+        + frame(DATA, 0, 1, b" ") * 1_500
+        + frame(DATA, END_STREAM, 1),
+    ),
 }
 
 
@@ -69,14 +81,22 @@ def test_bodies_that_wait_for_a_password_check(node, variant):
 
     def guess(name, *extra):
         return http2.header_block("GET", "/v1/users/me", [("authorization", basic_auth(name, "a wrong guess")), *extra])
+
     before = reset_peak_memory(node)
     (busy, _), *connections = (connect(node) for _ in range(count + 1))
     # These keep the address's hashing slots busy. All requests together stay below its limit of 300 logins a minute.
     busy.sendall(b"".join(http2.request(n, guess(f"busy{n}")) for n in range(1, 90, 2)))
-    send_all(connections, lambda index: b"".join(
-        frame(HEADERS, END_HEADERS, n, guess(f"unknown{index}-{n}", *fields)) + make_body(n) for n in range(1, 2 * streams, 2)))
+    send_all(
+        connections,
+        lambda index: b"".join(
+            frame(HEADERS, END_HEADERS, n, guess(f"unknown{index}-{n}", *fields)) + make_body(n)
+            for n in range(1, 2 * streams, 2)
+        ),
+    )
     growth = node.memory("VmHWM") - before
-    print(f"{variant}: RSS +{growth // MIB} MiB, {node.metric_sum('tertulia_http_memory_bytes') // MIB:.0f} MiB charged")
+    print(
+        f"{variant}: RSS +{growth // MIB} MiB, {node.metric_sum('tertulia_http_memory_bytes') // MIB:.0f} MiB charged"
+    )
     assert growth <= ANONYMOUS_LIMIT + PASSWORD_HASH_BYTES + count * CONNECTION_BYTES + SLACK_BYTES
 
 
@@ -100,6 +120,7 @@ def test_sqs_bodies_are_anonymous_until_their_signature_is_verified(node):
     def count_pending():
         pending[:] = [it for it in pending if not is_rejected(it)]
         return len(pending)
+
     wait_until("the bodies beyond the address's share are rejected", lambda: count_pending() <= 4)
     assert node.memory("VmHWM") - before <= ANONYMOUS_LIMIT + count * CONNECTION_BYTES + SLACK_BYTES
     assert SignedClient(node, key).json("ListQueues", {}).status == 200
@@ -139,7 +160,14 @@ def test_pages_and_metrics_are_paced_by_address(node):
 
 def test_the_benchmark_runs(sandbox):
     """Its verdicts depend on CPU time, so they are not checked."""
-    command = [sys.executable, ROOT / "tests/bench/anonymous_cost.py", sandbox.binary, "--seconds", "0.001",
-               "--only", "^GET /readyz, [^B]|gzip|pipelining|PING|ping|cluster port|SQS"]
+    command = [
+        sys.executable,
+        ROOT / "tests/bench/anonymous_cost.py",
+        sandbox.binary,
+        "--seconds",
+        "0.001",
+        "--only",
+        "^GET /readyz, [^B]|gzip|pipelining|PING|ping|cluster port|SQS",
+    ]
     sandbox.run("benchmark", command, timeout=120)
     assert " cases (" in sandbox.log("benchmark").splitlines()[-1], sandbox.log("benchmark")

@@ -20,7 +20,11 @@ BREAKING = [
     ("paths /v1/queues/{queue} put responses 201", None, "`201` was removed"),
     ("paths /v1/stats get operationId", "renamed", "to 'renamed'"),
     ("paths /v1/topics get parameters", [], "`cursor` query parameter was removed"),
-    ("paths /v1/queues get parameters +", {"name": "new", "in": "query", "required": True, "schema": TEXT}, "Required `new`"),
+    (
+        "paths /v1/queues get parameters +",
+        {"name": "new", "in": "query", "required": True, "schema": TEXT},
+        "Required `new`",
+    ),
     (f"{SCHEMAS} DeadLetterInfo properties detail", None, "`detail` of `DeadLetterInfo` was removed"),
     (f"{SCHEMAS} ApiKeyRequest properties scopes", None, "`scopes` of `ApiKeyRequest` was removed"),
     (f"{SCHEMAS} PurgeResult required", None, "`PurgeResult` are no longer required"),
@@ -78,11 +82,26 @@ def breaking_changes(sandbox, node_modules):
         for name, document in {"old.json": old, "new.json": new}.items():
             (sandbox.directory / name).write_text(json.dumps(document))
         # docs/compatibility.md requires clients to tolerate new enum values.
-        command = [node_modules / ".bin/redocly", "diff", "old.json", "new.json", "--format=json", "--output=report.json",
-                   "--fail-on=none", "--skip-rule=enum-values-added"]
-        sandbox.check("redocly", command, timeout=240, env={"REDOCLY_TELEMETRY": "off", "REDOCLY_SUPPRESS_UPDATE_NOTICE": "true"})
+        command = [
+            node_modules / ".bin/redocly",
+            "diff",
+            "old.json",
+            "new.json",
+            "--format=json",
+            "--output=report.json",
+            "--fail-on=none",
+            "--skip-rule=enum-values-added",
+        ]
+        sandbox.check(
+            "redocly", command, timeout=240, env={"REDOCLY_TELEMETRY": "off", "REDOCLY_SUPPRESS_UPDATE_NOTICE": "true"}
+        )
         changes = json.loads((sandbox.directory / "report.json").read_text())["changes"]
-        return [f"{it['path']}: {' '.join(verdict['message'] for verdict in it['verdicts'])}" for it in changes if it["impact"] == "major"]
+        return [
+            f"{it['path']}: {' '.join(verdict['message'] for verdict in it['verdicts'])}"
+            for it in changes
+            if it["impact"] == "major"
+        ]
+
     return compare
 
 
@@ -93,7 +112,11 @@ def test_document_is_compatible_with_the_release(breaking_changes, version, name
     released = json.loads(lzma.decompress((GOLDEN / version / f"{name}.xz").read_bytes()))
     changes = breaking_changes(without_wrappers(released), current(name))
 
-    exempt = DESCRIPTIONS_CHANGED_IN_0_4 + REMOVED_IN_0_4 if name == "tertulia.json" and version in ("0.2.0", "0.3.0") else []
+    exempt = (
+        DESCRIPTIONS_CHANGED_IN_0_4 + REMOVED_IN_0_4
+        if name == "tertulia.json" and version in ("0.2.0", "0.3.0")
+        else []
+    )
     assert [change for change in changes if not any(re.search(pattern, change) for pattern in exempt)] == []
 
 

@@ -41,7 +41,10 @@ EXPECTED_REJECTIONS = {
         r"El parámetro \w+ viene dos veces",
         r"Falta el parámetro \w+",
     ],
-    "cron expressions and time zones have no pattern": [r"cron: (use five fields|the [a-z ]+ field is invalid)", r"time_zone: unknown time zone"],
+    "cron expressions and time zones have no pattern": [
+        r"cron: (use five fields|the [a-z ]+ field is invalid)",
+        r"time_zone: unknown time zone",
+    ],
     "fields that are required only to create a schedule": [r"is required to create a schedule"],
     "exported messages and definitions have no schema": [
         r"messages\[\d+\]\.(order|sender|content|kept|deliveries|moved_id|\w+_at_ms)\b",
@@ -66,7 +69,9 @@ EXPECTED_REJECTIONS = {
         r"must not contain the characters U\+FFFE",
     ],
     "a pattern that has no syntax common to all code generators": [r"must (not contain|contain no) control characters"],
-    "a limit on the total length of several lists": [r"ack: the request must contain 1 to 1000 receipts in total, but it has \d+"],
+    "a limit on the total length of several lists": [
+        r"ack: the request must contain 1 to 1000 receipts in total, but it has \d+"
+    ],
     "queues and topics have different permissions": [r"permission `\w+` does not apply to (a )?(queue|topic)"],
     "validity depends on another field, another object or the current time": [
         r"attribute_types?: attribute .* (is not in attributes|must have the type|has the type)",
@@ -131,8 +136,9 @@ def node(open_sandbox):
     with open_sandbox() as sandbox, ThreadPoolExecutor(1) as pool:
         password_file = sandbox.directory / "password"
         password_file.write_text(PASSWORD + "\n")
-        node = sandbox.node(AUTH__REGISTRATION="open", AUTH__ADMIN_USERNAME=ADMIN,
-                            AUTH__ADMIN_PASSWORD_FILE=password_file).start()
+        node = sandbox.node(
+            AUTH__REGISTRATION="open", AUTH__ADMIN_USERNAME=ADMIN, AUTH__ADMIN_PASSWORD_FILE=password_file
+        ).start()
         stop = threading.Event()
         producer = pool.submit(produce, node, stop)
         try:
@@ -146,13 +152,28 @@ def run_schemathesis(sandbox, node, document, options):
     """Runs Schemathesis and returns its report's events. The exit code is ignored, because some failures are expected."""
     report = sandbox.directory / "report"
     command = [
-        sys.executable, "-m", "schemathesis.cli", "run", f"{node.url}/{document}",
-        "--tls-verify", node.ca_file, "--auth", f"{ADMIN}:{PASSWORD}",
-        "--continue-on-failure", "--seed", str(options.fuzz_seed),
-        "--max-examples", str(options.fuzz_examples), "--request-timeout", "45",
+        sys.executable,
+        "-m",
+        "schemathesis.cli",
+        "run",
+        f"{node.url}/{document}",
+        "--tls-verify",
+        node.ca_file,
+        "--auth",
+        f"{ADMIN}:{PASSWORD}",
+        "--continue-on-failure",
+        "--seed",
+        str(options.fuzz_seed),
+        "--max-examples",
+        str(options.fuzz_examples),
+        "--request-timeout",
+        "45",
         # The stateful phase would shrink every failed check, including the many that `ignore_reason` accepts.
         "--no-shrink",
-        "--report", "ndjson", "--report-ndjson-path", report,
+        "--report",
+        "ndjson",
+        "--report-ndjson-path",
+        report,
     ]
     if options.fuzz_seconds:
         command += ["--max-time", str(options.fuzz_seconds)]
@@ -178,7 +199,9 @@ def ignore_reason(check, message, request_body, status, response_body):
         return "generated clients send null when the body is omitted"
     if check == "negative_data_rejection" and re.search(r'": ?null', request_body):
         return "null means that a field is omitted, but nullable schemas would make generated clients harder to use"
-    if check == "negative_data_rejection" and re.search(r'"action":"\w+","index":\d+,.*"status":"invalid"', response_body):
+    if check == "negative_data_rejection" and re.search(
+        r'"action":"\w+","index":\d+,.*"status":"invalid"', response_body
+    ):
         return "a settlement reports an invalid item in its result, and applies the others"
     if check == "use_after_free" and re.search(r"`DELETE /v1/\w+/\S+/(sessions|api-keys|messages)[`?]", message):
         return "deleting a collection empties it, and it can still be listed"
@@ -233,8 +256,12 @@ class Findings:
         if reason:
             self.ignored[reason] += 1
             return
-        text = [f"{failure['title']}: {failure['message']}",
-                f"{request['method']} {request['uri']} -> {status}", decode_body(request), response_body]
+        text = [
+            f"{failure['title']}: {failure['message']}",
+            f"{request['method']} {request['uri']} -> {status}",
+            decode_body(request),
+            response_body,
+        ]
         detail = re.search(r'"(?:detail|message)": ?"([^"]*)', response_body)
         key = (operation.id if operation else request["method"], check["name"], status, detail and detail[1])
         self.failures.setdefault(key, "\n      ".join(part[:800] for part in text))
@@ -247,11 +274,17 @@ def is_early_close(error):
     connection without reading the body.
     """
     is_closed = error and error["value"]["type"] in ("SSLError", "ConnectionError")
-    return is_closed and error["phase"] == "coverage" and error["label"].endswith(("/settlements", "/leases", "/filter-tests"))
+    return (
+        is_closed
+        and error["phase"] == "coverage"
+        and error["label"].endswith(("/settlements", "/leases", "/filter-tests"))
+    )
 
 
 # The separate group lets a long campaign fuzz both documents at the same time.
-@pytest.mark.parametrize("document", ["openapi.json", pytest.param("mom/openapi.json", marks=pytest.mark.xdist_group("legacy_api"))])
+@pytest.mark.parametrize(
+    "document", ["openapi.json", pytest.param("mom/openapi.json", marks=pytest.mark.xdist_group("legacy_api"))]
+)
 def test_responses_match_the_document(sandbox, node, document, pytestconfig):
     findings = Findings(node.client().expect(200, "GET", f"/{document}"))
     for event in run_schemathesis(sandbox, node, document, pytestconfig.option):
@@ -262,8 +295,10 @@ def test_responses_match_the_document(sandbox, node, document, pytestconfig):
             findings.ignored["the node does not read a large body from an unauthenticated client"] += 1
         elif "NonFatalError" in event or "FatalError" in event:
             findings.failures[json.dumps(event)[:200]] = json.dumps(event)[:2000]
-    print(f"{len(findings.called)} of {len(findings.operations)} operations, {len(findings.succeeded)} succeeded, "
-          f"{findings.checks} checks of {findings.phases.total()} requests ({dict(findings.phases)})")
+    print(
+        f"{len(findings.called)} of {len(findings.operations)} operations, {len(findings.succeeded)} succeeded, "
+        f"{findings.checks} checks of {findings.phases.total()} requests ({dict(findings.phases)})"
+    )
     print("never succeeded:", *sorted(findings.called - findings.succeeded))
     for reason, count in findings.ignored.most_common():
         print(f"{count:6} ignored: {reason}")

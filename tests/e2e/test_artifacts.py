@@ -50,8 +50,15 @@ def pytest_generate_tests(metafunc):
 
 
 def attempt(*command, **options):
-    return subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                          timeout=TIMEOUT_SECONDS, **options)
+    return subprocess.run(
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=TIMEOUT_SECONDS,
+        **options,
+    )
 
 
 def run(*command, **options):
@@ -73,9 +80,15 @@ def libraries(program):
 def offline(sandbox):
     """Returns an environment in which pip and npm use only what run.sh has installed."""
     # pip inverts the value of this variable: 0 turns build isolation off.
-    return os.environ | {"PIP_NO_BUILD_ISOLATION": "0", "PIP_NO_INDEX": "1", "PIP_DISABLE_PIP_VERSION_CHECK": "1",
-                         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "npm_config_offline": "true",
-                         "npm_config_update_notifier": "false", "npm_config_cache": str(sandbox.directory / "npm-cache")}
+    return os.environ | {
+        "PIP_NO_BUILD_ISOLATION": "0",
+        "PIP_NO_INDEX": "1",
+        "PIP_DISABLE_PIP_VERSION_CHECK": "1",
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "npm_config_offline": "true",
+        "npm_config_update_notifier": "false",
+        "npm_config_cache": str(sandbox.directory / "npm-cache"),
+    }
 
 
 @pytest.fixture(scope="module")
@@ -95,7 +108,15 @@ def bare_system(pytestconfig, open_sandbox):
         root = sandbox.directory / "root"
         if pytestconfig.option.artifacts:
             # A static binary crashes if it loads this resolver plugin. See docker/static-resolver.c.
-            run("unshare", "--mount", "debootstrap", "--variant=minbase", "--include=libnss-myhostname", "bookworm", root)
+            run(
+                "unshare",
+                "--mount",
+                "debootstrap",
+                "--variant=minbase",
+                "--include=libnss-myhostname",
+                "bookworm",
+                root,
+            )
             (root / "etc/nsswitch.conf").write_text("hosts: myhostname files dns\n")
         else:
             copy_into(root, ["/bin/sh", *libraries("/bin/sh"), *libraries(sandbox.binary)])
@@ -116,10 +137,25 @@ def chroot(sandbox, root, arch, user, variables):
     (root / "etc/hosts").write_text("127.0.0.1 localhost\n")
     (root / "etc/hosts").chmod(0o644)
     # A static binary reads these devices instead of calling getrandom.
-    devices = [f"touch {root}{device}; mount --bind {device} {root}{device}" for device in ("/dev/random", "/dev/urandom")]
+    devices = [
+        f"touch {root}{device}; mount --bind {device} {root}{device}" for device in ("/dev/random", "/dev/urandom")
+    ]
     holder = hold_namespaces(sandbox, "namespaces", ["ip link set lo up", f"mount --rbind /proc {root}/proc", *devices])
-    prefix = ["nsenter", f"--target={holder.pid}", "--net", "--mount", "env", "HOME=/tmp", "XDG_CONFIG_HOME=/tmp", *variables,
-              shutil.which("unshare"), f"--root={root}", "--wd=/tmp", f"--setuid={user}", f"--setgid={user}"]
+    prefix = [
+        "nsenter",
+        f"--target={holder.pid}",
+        "--net",
+        "--mount",
+        "env",
+        "HOME=/tmp",
+        "XDG_CONFIG_HOME=/tmp",
+        *variables,
+        shutil.which("unshare"),
+        f"--root={root}",
+        "--wd=/tmp",
+        f"--setuid={user}",
+        f"--setgid={user}",
+    ]
     if arch == HOST:
         return prefix
     copy_into(root, [EMULATORS[arch], *libraries(EMULATORS[arch])])
@@ -127,7 +163,9 @@ def chroot(sandbox, root, arch, user, variables):
 
 
 def wait_for_success(*command):
-    wait_until(lambda: attempt(*command).stdout, lambda: attempt(*command).returncode == 0, START_TIMEOUT_SECONDS, interval=0.5)
+    wait_until(
+        lambda: attempt(*command).stdout, lambda: attempt(*command).returncode == 0, START_TIMEOUT_SECONDS, interval=0.5
+    )
 
 
 def check_quick_start(tertulia, data_dir=None):
@@ -199,7 +237,16 @@ def test_binary_wheel(sandbox, artifacts, root, arch):
     # Unlike pip, this checks the files against the hashes in RECORD.
     run(sys.executable, "-m", "wheel", "unpack", wheel, cwd=sandbox.directory)
     platforms = {tag.platform for tag in parse_wheel_filename(wheel.name)[-1]}
-    run(*PIP, "install", "--no-index", f"--platform={min(platforms)}", "--no-deps", f"--target={root}/wheel", wheel, umask=0o022)
+    run(
+        *PIP,
+        "install",
+        "--no-index",
+        f"--platform={min(platforms)}",
+        "--no-deps",
+        f"--target={root}/wheel",
+        wheel,
+        umask=0o022,
+    )
     is_dynamic = "NEEDED" in run("readelf", "--dynamic", root / "wheel/bin/tertulia")
     systems = ["linux"] if is_dynamic else ["manylinux_2_17", "manylinux2014", "musllinux_1_1"]
     assert platforms == {f"{system}_{machine}" for system in systems}
@@ -218,7 +265,9 @@ def test_pytest_fixture_needs_only_pip_install(sandbox, artifacts):
         link_package(site_packages, Requirement(name))
     python = sandbox.directory / "venv/bin/python"
     install = [*PIP, "--python", python, "install", "--no-index", f"--find-links={artifacts}"]
-    (sandbox.directory / "test_orders.py").write_text(APPLICATION_TEST.search((ROOT / "docs/workers.md").read_text())[1])
+    (sandbox.directory / "test_orders.py").write_text(
+        APPLICATION_TEST.search((ROOT / "docs/workers.md").read_text())[1]
+    )
 
     def run_tests(**variables):
         env = {"PATH": "", "TMPDIR": str(sandbox.directory)} | variables
@@ -257,12 +306,32 @@ def run_in_chroot(sandbox, image):
 
 def run_in_podman(sandbox, image):
     # These options let Podman work without systemd, and inside another container.
-    podman = ["podman", f"--root={sandbox.directory}/storage", f"--runroot={sandbox.directory}/run", "--storage-driver=vfs",
-              f"--tmpdir={sandbox.directory}/tmp", "--runtime=runc", "--cgroup-manager=cgroupfs", "--events-backend=none"]
+    podman = [
+        "podman",
+        f"--root={sandbox.directory}/storage",
+        f"--runroot={sandbox.directory}/run",
+        "--storage-driver=vfs",
+        f"--tmpdir={sandbox.directory}/tmp",
+        "--runtime=runc",
+        "--cgroup-manager=cgroupfs",
+        "--events-backend=none",
+    ]
     run("sh", "-c", 'zcat "$0" | "$@" load', image.archive, *podman)
     sandbox.cleanup.callback(attempt, *podman, "rm", "--force", "--volumes", "node")
-    run(*podman, "run", "--detach", "--name=node", "--network=none", "--ulimit=nofile=4096", "--ulimit=nproc=4096",
-        "--read-only", "--cap-drop=ALL", "--security-opt=no-new-privileges", f"--env=TERTULIA_SECRET={new_secret()}", image.tag)
+    run(
+        *podman,
+        "run",
+        "--detach",
+        "--name=node",
+        "--network=none",
+        "--ulimit=nofile=4096",
+        "--ulimit=nproc=4096",
+        "--read-only",
+        "--cap-drop=ALL",
+        "--security-opt=no-new-privileges",
+        f"--env=TERTULIA_SECRET={new_secret()}",
+        image.tag,
+    )
     wait_for_success(*podman, "healthcheck", "run", "node")
     return [*podman, "exec", "--env=TERTULIA_*", "node", "tertulia"]
 
@@ -287,7 +356,17 @@ def test_compose_writes_the_ca_without_a_shell(sandbox, artifacts, arch):
 def test_client_packages(sandbox, artifacts):
     """The packages have the broker's version and can be imported. The tests in sdk/ cover their behavior."""
     options = {"cwd": sandbox.directory, "env": offline(sandbox)}
-    run(sys.executable, "-m", "pip", "install", "--no-deps", "--target=.", f"--find-links={artifacts}", f"tertulia=={VERSION}", **options)
+    run(
+        sys.executable,
+        "-m",
+        "pip",
+        "install",
+        "--no-deps",
+        "--target=.",
+        f"--find-links={artifacts}",
+        f"tertulia=={VERSION}",
+        **options,
+    )
     run(sys.executable, "-c", "from tertulia import connect", **options)
     (sandbox.directory / "package.json").write_text("{}")
     run("npm", "install", "--no-audit", "--no-fund", artifacts / f"tertulia-{VERSION}.tgz", **options)

@@ -109,10 +109,12 @@ def expect_bounded_impact(node, max_growth):
 def test_websocket_frames(node):
     text = b'{"op":"hello","ref":[' + b'{"":0},' * (8 * MIB // 7) + b"0]}"
     with expect_bounded_impact(node, max_growth=ANONYMOUS_LIMIT):
+
         def send_frame(_):
             with open_stream(node, WEBSOCKET) as stream, contextlib.suppress(OSError):
                 stream.sendall(b"\x81\xff" + struct.pack(">QI", len(text), 0) + text)
                 stream.recv(4096)
+
         run_concurrently(4, send_frame)
 
 
@@ -131,8 +133,10 @@ def test_slow_parsing(node):
     """Sends the bodies that are slowest to parse: only escape sequences, followed by an unknown field."""
     body = b'{"messages":[{"body":"' + b"\\n" * (10 * MIB) + b'","no such field":0}]}'
     with expect_bounded_impact(node, max_growth=USER_LIMIT):
+
         def send():
             return node.client("mallory").request("POST", "/v1/queues/mallory/messages", body)
+
         run_concurrently(6, lambda _: [send() for _ in range(4)])
 
 
@@ -157,7 +161,9 @@ def test_responses_that_are_never_read(node):
     with expect_bounded_impact(node, max_growth=USER_LIMIT + CACHE_BYTES):
         path = "/v1/queues/mallory/messages/" + sent["results"][0]["id"]
         open_streams(node, 1, 120, "GET", path, "mallory", window=0)
-        node.wait_for_metric('tertulia_http_requests_total{method="GET",route="/v1/queues/{queue}/messages/', 120, "victim")
+        node.wait_for_metric(
+            'tertulia_http_requests_total{method="GET",route="/v1/queues/{queue}/messages/', 120, "victim"
+        )
 
 
 def test_costly_filters(node):
@@ -170,8 +176,10 @@ def test_costly_filters(node):
         client.expect(201, "PUT", f"{path}{n}", worst)
     batch = {"messages": [{"body": "", "routing_key": "a." * 126 + f"{n}"} for n in range(100)]}
     with expect_bounded_impact(node, max_growth=CACHE_BYTES):
+
         def publish():
             return node.client("mallory").expect(201, "POST", "/v1/topics/t/messages", batch)
+
         run_concurrently(6, lambda _: [publish() for _ in range(3)])
 
 
@@ -197,7 +205,9 @@ def test_event_streams(node):
     node.client("victim").expect(201, "PUT", "/v1/queues/empty", {})
     with expect_bounded_impact(node, max_growth=USER_LIMIT + 41 * CONNECTION_BYTES):
         open_streams(node, 41, 124, "GET", "/v1/queues/mallory/stream", "mallory")
-        node.wait_for_metric('tertulia_http_requests_total{method="GET",route="/v1/queues/{queue}/stream"', 41 * 124, "victim")
+        node.wait_for_metric(
+            'tertulia_http_requests_total{method="GET",route="/v1/queues/{queue}/stream"', 41 * 124, "victim"
+        )
         with contextlib.closing(node.client("victim").send("GET", "/v1/queues/empty/stream")) as connection:
             assert connection.getresponse().status == 200, "another user cannot open an event stream"
 
@@ -205,8 +215,16 @@ def test_event_streams(node):
 def test_wrong_passwords(node):
     with expect_bounded_impact(node, max_growth=ANONYMOUS_LIMIT + PASSWORD_HASH_BYTES):
         wrong, correct = ({"username": "victim", "password": it} for it in ("a wrong one", PASSWORD))
-        open_streams(node, 1, 34, "POST", "/v1/sessions", headers=[JSON_HEADER], body=json.dumps(wrong).encode(),
-                     source="127.0.0.2")
+        open_streams(
+            node,
+            1,
+            34,
+            "POST",
+            "/v1/sessions",
+            headers=[JSON_HEADER],
+            body=json.dumps(wrong).encode(),
+            source="127.0.0.2",
+        )
         for _ in range(6):
             node.client().expect(201, "POST", "/v1/sessions", correct)
 
@@ -225,7 +243,9 @@ def test_idle_connections(node):
 def test_unfinished_tls_handshakes(node):
     """Each connection sends the first 64,000 bytes of a TLS handshake, which the node buffers until the rest arrives."""
     hello = b"\x01\x00\xff\xf0" + bytes(63_996)
-    records = b"".join(b"\x16\x03\x01\x3e\x80" + hello[start:start + 16_000] for start in range(0, len(hello), 16_000))
+    records = b"".join(
+        b"\x16\x03\x01\x3e\x80" + hello[start : start + 16_000] for start in range(0, len(hello), 16_000)
+    )
     with expect_bounded_impact(node, max_growth=BUFFER_LIMIT):
         for _ in range(4_900):
             stream = node.connect(tls=False)
@@ -251,8 +271,13 @@ def test_handshake_flood_on_the_cluster_port(sandbox, node):
     """A new node reaches `cluster.listen` and joins, while an attacker keeps starting handshakes there."""
     stop, port = threading.Event(), sandbox.allocate_ports()
     address = f"127.0.0.3:{port + 1}"
-    new = sandbox.node(port, SECRET_FILE=node.data_dir / "secret", CLUSTER__LISTEN=address,
-                       CLUSTER__SEEDS=f"127.0.0.1:{node.peer_port},{address}", CLUSTER__BOOTSTRAP_EXPECT=2)
+    new = sandbox.node(
+        port,
+        SECRET_FILE=node.data_dir / "secret",
+        CLUSTER__LISTEN=address,
+        CLUSTER__SEEDS=f"127.0.0.1:{node.peer_port},{address}",
+        CLUSTER__BOOTSTRAP_EXPECT=2,
+    )
 
     def start_handshake():
         stream = node.connect(tls=False, source="127.0.0.2", port=node.peer_port)
@@ -274,8 +299,10 @@ def test_handshake_flood_on_the_cluster_port(sandbox, node):
         try:
             new.spawn().announced_url("/v1")
             join = {"kind": "join", "node": new.client().request("GET", "/readyz").json["node"]}
-            wait_until("the join request is accepted",
-                       lambda: node.admin.request("POST", "/v1/cluster/layout/changes", join).status == 202)
+            wait_until(
+                "the join request is accepted",
+                lambda: node.admin.request("POST", "/v1/cluster/layout/changes", join).status == 202,
+            )
             new.wait_until_ready(timeout=25)
         finally:
             stop.set()
@@ -285,9 +312,13 @@ def test_handshake_flood_on_the_cluster_port(sandbox, node):
 def test_http2_floods(node):
     head = http2.header_block("GET", "/livez")
     resets = (frame(HEADERS, 5, n, head) + frame(RESET, 0, n, b"\0\0\0\x08") for n in range(1, 20_000, 2))
-    floods = [b"".join(resets), frame(PING, 0, 0, b"8 bytes!") * 50_000, frame(SETTINGS, 0, 0) * 50_000,
-              frame(HEADERS, 0, 1, head) + frame(CONTINUATION, 0, 1) * 50_000,
-              frame(HEADERS, END_HEADERS, 1, head) + frame(DATA, 0, 1) * 50_000]
+    floods = [
+        b"".join(resets),
+        frame(PING, 0, 0, b"8 bytes!") * 50_000,
+        frame(SETTINGS, 0, 0) * 50_000,
+        frame(HEADERS, 0, 1, head) + frame(CONTINUATION, 0, 1) * 50_000,
+        frame(HEADERS, END_HEADERS, 1, head) + frame(DATA, 0, 1) * 50_000,
+    ]
     with expect_bounded_impact(node, max_growth=ANONYMOUS_LIMIT):
         for flood in floods:
             stream = http2.connect(node)

@@ -15,7 +15,9 @@ from harness.streams import open_stream, send_frame
 SETTINGS = {"LOG__LEVEL": "error", "LOG__FORMAT": "json"}
 NEW_PASSWORD = "a-new-password"
 # The writes that are recorded only if they are denied.
-MESSAGE_PATH = re.compile(r"(send|publish|receive|ack|extend|release|settle|search)_.*|record_.*_heartbeat|test_filters")
+MESSAGE_PATH = re.compile(
+    r"(send|publish|receive|ack|extend|release|settle|search)_.*|record_.*_heartbeat|test_filters"
+)
 
 
 def parse(log):
@@ -32,8 +34,9 @@ def records(node, request_id):
 
 
 def wait_for_record(node, **fields):
-    return wait_until(f"a record has {fields}",
-                      lambda: next((it for it in parse(node.log()) if fields.items() <= it.items()), None))
+    return wait_until(
+        f"a record has {fields}", lambda: next((it for it in parse(node.log()) if fields.items() <= it.items()), None)
+    )
 
 
 def create_key(client, **fields):
@@ -74,21 +77,68 @@ def test_each_action_has_one_record_with_the_facts(node):
         (basic_auth("typed-password", "x"), "GET", "/v1/users/me", None, 401, "denied - - password"),
         (basic_auth("alice", "wrong guess"), "GET", "/metrics", None, 200, "partial alice - bad-credentials"),
         (mallory, "POST", f"{queue}/leases", {}, 403, "denied mallory queue/payroll session/"),
-        (mallory, "PUT", f"{queue}/grants/mallory", grant, 403, "denied mallory queue/payroll user=mallory permissions=receive"),
+        (
+            mallory,
+            "PUT",
+            f"{queue}/grants/mallory",
+            grant,
+            403,
+            "denied mallory queue/payroll user=mallory permissions=receive",
+        ),
         (mallory, "PATCH", "/v1/users/mallory", {"roles": ["admin"]}, 403, "denied mallory user/mallory admin=true"),
         (mallory, "PATCH", "/v1/users/root", {"password": PASSWORD + "!"}, 403, "denied mallory user/root"),
         (mallory, "POST", f"{queue}/moves", {"to": "first"}, 403, "denied mallory queue/payroll attempted to=first"),
         (mallory, "POST", f"{queue}/moves", {"to": "second"}, 403, "denied mallory queue/payroll to=second"),
-        (mallory, "PATCH", queue, {"dead_letter_queue": "loot"}, 403, "denied mallory queue/payroll dead_letter_queue=loot"),
-        (mallory, "PUT", "/v1/topics/news/subscriptions/s", {"deliver_to": "loot"}, 403,
-         "denied mallory subscription/news/s deliver_to=loot"),
-        (mallory, "DELETE", "/v1/users/alice?owned=transfer&new_owner=mallory", None, 403, "denied mallory user/alice to=mallory"),
-        (scoped, "POST", f"/registerUser?username=extra&password={NEW_PASSWORD}", None, 403, f"denied alice - {scoped_id}"),
-        (revoked, "POST", f"/registerUser?username=extra&password={NEW_PASSWORD}", None, 401, f"denied - - {revoked_id}"),
+        (
+            mallory,
+            "PATCH",
+            queue,
+            {"dead_letter_queue": "loot"},
+            403,
+            "denied mallory queue/payroll dead_letter_queue=loot",
+        ),
+        (
+            mallory,
+            "PUT",
+            "/v1/topics/news/subscriptions/s",
+            {"deliver_to": "loot"},
+            403,
+            "denied mallory subscription/news/s deliver_to=loot",
+        ),
+        (
+            mallory,
+            "DELETE",
+            "/v1/users/alice?owned=transfer&new_owner=mallory",
+            None,
+            403,
+            "denied mallory user/alice to=mallory",
+        ),
+        (
+            scoped,
+            "POST",
+            f"/registerUser?username=extra&password={NEW_PASSWORD}",
+            None,
+            403,
+            f"denied alice - {scoped_id}",
+        ),
+        (
+            revoked,
+            "POST",
+            f"/registerUser?username=extra&password={NEW_PASSWORD}",
+            None,
+            401,
+            f"denied - - {revoked_id}",
+        ),
         (mallory, "DELETE", "/v1/api-keys/" + full_id[8:], None, 404, f"denied mallory {full_id} not-owner"),
         (mallory, "GET", "/consumeMessage?nameQueue=payroll", None, 403, "denied mallory queue/payroll"),
-        (mallory, "POST", "/vinculateQueue", {"nameExchange": "x", "nameQueue": "payroll"}, 400,
-         "denied mallory exchange/x queue=payroll"),
+        (
+            mallory,
+            "POST",
+            "/vinculateQueue",
+            {"nameExchange": "x", "nameQueue": "payroll"},
+            400,
+            "denied mallory exchange/x queue=payroll",
+        ),
         (mallory, "DELETE", "/v1/users/me/api-keys", None, 204, "ok mallory user/mallory delete_all_api_keys"),
         (mallory, "PUT", "/v1/queues/a%0A%22user%22", {}, 422, "invalid mallory queue/(invalid)"),
         (mallory, "DELETE", "/v1/api-keys/" + full[7:], None, 404, "invalid mallory api_key/ttk_[redacted]"),
@@ -100,17 +150,42 @@ def test_each_action_has_one_record_with_the_facts(node):
         (owner, "POST", f"{queue}/leases", {}, 200, None),
         (None, "DELETE", queue, None, 401, None),
         (owner, "POST", f"{queue}/settlements", settlements, 200, "partial alice queue/payroll invalid-receipt"),
-        (owner, "PATCH", queue, {"dead_letter_queue": "elsewhere", "lease_seconds": 5}, 200,
-         "ok alice queue/payroll lease_seconds=30->5 dead_letter_queue=->elsewhere"),
-        (owner, "PUT", "/v1/topics/news/subscriptions/s", {"deliver_to": "elsewhere"}, 201,
-         "ok alice subscription/news/s deliver_to=elsewhere"),
-        (mallory, "PUT", f"{queue}/schedules/nightly", schedule, 403, "denied mallory queue/payroll schedule=nightly cron=@yearly"),
+        (
+            owner,
+            "PATCH",
+            queue,
+            {"dead_letter_queue": "elsewhere", "lease_seconds": 5},
+            200,
+            "ok alice queue/payroll lease_seconds=30->5 dead_letter_queue=->elsewhere",
+        ),
+        (
+            owner,
+            "PUT",
+            "/v1/topics/news/subscriptions/s",
+            {"deliver_to": "elsewhere"},
+            201,
+            "ok alice subscription/news/s deliver_to=elsewhere",
+        ),
+        (
+            mallory,
+            "PUT",
+            f"{queue}/schedules/nightly",
+            schedule,
+            403,
+            "denied mallory queue/payroll schedule=nightly cron=@yearly",
+        ),
         (full, "PUT", f"{queue}/schedules/nightly", schedule, 201, f"ok alice queue/payroll {full_id} nightly @yearly"),
         (owner, "DELETE", f"{queue}/schedules/nightly", None, 204, "ok alice queue/payroll nightly"),
         (full, "PUT", f"{queue}/grants/leaver", grant, 200, f"ok alice queue/payroll {full_id} permissions=->receive"),
         (node.authorization("leaver"), "POST", f"{queue}/leases", {}, 200, None),
-        (root, "DELETE", "/v1/users/leaver?owned=transfer&new_owner=mallory", None, 204,
-         "ok root user/leaver to=mallory queue/heirloom"),
+        (
+            root,
+            "DELETE",
+            "/v1/users/leaver?owned=transfer&new_owner=mallory",
+            None,
+            204,
+            "ok root user/leaver to=mallory queue/heirloom",
+        ),
     ]
     for n, (authorization, method, path, body, status, expected) in enumerate(cases):
         node.client().expect(status, method, path, body, {"authorization": authorization, "x-request-id": f"case-{n}"})
@@ -120,20 +195,35 @@ def test_each_action_has_one_record_with_the_facts(node):
             outcome, user, name, *texts = expected.split()
             assert [record[it] for it in ("outcome", "user", "object", "address")] == [outcome, user, name, "127.0.0.1"]
             assert all(text in json.dumps(record) for text in texts), (expected, record)
-    secrets = [full[7:], revoked[7:], PASSWORD, "wrong guess", "typed-password", "scheduled body", *node.tokens.values()]
+    secrets = [
+        full[7:],
+        revoked[7:],
+        PASSWORD,
+        "wrong guess",
+        "typed-password",
+        "scheduled body",
+        *node.tokens.values(),
+    ]
     log = json.dumps(parse(node.log()))
     assert not [secret for secret in secrets if secret in log]
 
 
 def test_a_deletion_names_the_subscriptions_that_it_deletes(node):
     alice = node.client("alice")
-    for path, body in [("queues/target", {}), ("topics/feed", {}), ("topics/feed/subscriptions/plain", {}),
-                       ("topics/feed/subscriptions/link", {"deliver_to": "target"})]:
+    for path, body in [
+        ("queues/target", {}),
+        ("topics/feed", {}),
+        ("topics/feed/subscriptions/plain", {}),
+        ("topics/feed/subscriptions/link", {"deliver_to": "target"}),
+    ]:
         alice.expect(201, "PUT", f"/v1/{path}", body)
     for kind, name, subscription in ("queue", "target", "link"), ("topic", "feed", "plain"):
         alice.expect(204, "DELETE", f"/v1/{kind}s/{name}")
-        wait_for_record(node, object=f"{kind}/{name}",
-                        detail=f"delete_{kind} messages=discard total=1 subscriptions=feed/{subscription}")
+        wait_for_record(
+            node,
+            object=f"{kind}/{name}",
+            detail=f"delete_{kind} messages=discard total=1 subscriptions=feed/{subscription}",
+        )
 
 
 def test_a_token_is_not_accepted_as_a_request_id(node):
@@ -155,10 +245,14 @@ def test_every_operation_records_its_denials_and_every_change_is_recorded(node):
             if name in ("get_liveness", "get_readiness"):
                 continue
             body = {} if "requestBody" in operation else None
-            node.client().request(method.upper(), url, body, {"authorization": revoked, "x-request-id": f"revoked-{name}"})
+            node.client().request(
+                method.upper(), url, body, {"authorization": revoked, "x-request-id": f"revoked-{name}"}
+            )
             expected[f"revoked-{name}"] = [name]
             if method != "get" and not MESSAGE_PATH.fullmatch(name):
-                node.client().request(method.upper(), url, body, {"authorization": walker, "x-request-id": f"write-{name}"})
+                node.client().request(
+                    method.upper(), url, body, {"authorization": walker, "x-request-id": f"write-{name}"}
+                )
                 expected[f"write-{name}"] = [name]
     records(node, None)
     found = {request_id: [] for request_id in expected}
@@ -174,8 +268,12 @@ def test_frames_and_open_streams_record_their_denials(node):
     send_frame(stream, op="publish", topic="news", messages=[{"body": "x"}])
     send_frame(stream, op="subscribe", queue="payroll", credit=1)
     send_frame(stream, op="ack", receipt="forged")
-    for operation, name in [("send", "queue/payroll"), ("publish", "topic/news"), ("subscribe", "queue/payroll"),
-                            ("settle", "-")]:
+    for operation, name in [
+        ("send", "queue/payroll"),
+        ("publish", "topic/news"),
+        ("subscribe", "queue/payroll"),
+        ("settle", "-"),
+    ]:
         wait_for_record(node, operation=operation, object=name, outcome="denied", user="mallory")
 
     alice = node.client("alice")
@@ -203,7 +301,9 @@ def test_a_client_cannot_avoid_its_record_by_disconnecting(node):
     }
     for request_id, (method, path, body, authorization) in requests.items():
         hashes = node.metric_sum("tertulia_password_hashes_total")
-        connection = node.client().send(method, path, body, {"authorization": authorization, "x-request-id": request_id})
+        connection = node.client().send(
+            method, path, body, {"authorization": authorization, "x-request-id": request_id}
+        )
         node.wait_for_metric("tertulia_password_hashes_total", hashes + 1)
         connection.close()
         wait_for_record(node, request_id=request_id, user="hasty")
@@ -224,6 +324,7 @@ def test_a_flood_of_denials_is_counted_and_displaces_no_change(sandbox):
         for _ in range(500):
             root.expect(200, "GET", "/v1/users/me", headers={"x-request-id": '"' * 64})
         return node.metrics()["tertulia_log_lines_dropped_total"]
+
     wait_until("ordinary lines are dropped", fill_queue, timeout=300)
     for n in range(800):
         mallory.expect(403, "DELETE", f"/v1/users/victim-{n % 400}")
@@ -238,7 +339,8 @@ def test_a_flood_of_denials_is_counted_and_displaces_no_change(sandbox):
             node.stop()
         found = parse(log.result())
     assert [it["object"] for it in found if it.get("operation") == "put_queue"] == [
-        f"queue/change-{n}" for n in range(0, 800, 100)]
+        f"queue/change-{n}" for n in range(0, 800, 100)
+    ]
     denials = [it for it in found if it["outcome"] == "denied"]
     assert sum(it["count"] for it in denials) == 800
     assert {it["user"] for it in denials} == {"mallory"} and len(denials) <= 2 * 256 + 1

@@ -44,6 +44,7 @@ def check_backlog_memory(node, kind):
         node.stop()
         backlog.connect(node.start())
         assert backlog.size() == total
+
     fill_and_restart(initial, initial)
     before = node.memory("VmHWM")
     fill_and_restart(BACKLOG_MESSAGES, initial + BACKLOG_MESSAGES)
@@ -83,11 +84,15 @@ def publish_in_own_groups(client, count):
 
 def check_subscription_memory(node, before, subscriptions, count):
     """Checks that every subscription has `count` messages in little memory, also after a crash."""
+
     def check():
         client = connect(node)
         for path in subscriptions:
-            wait_for_value(path, lambda: client.expect(200, "GET", path).get("stats", {}).get("ready"), count, timeout=120)
+            wait_for_value(
+                path, lambda: client.expect(200, "GET", path).get("stats", {}).get("ready"), count, timeout=120
+            )
         expect_small_growth(node, before, count * len(subscriptions))
+
     check()
     node.kill()
     node.start()

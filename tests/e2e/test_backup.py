@@ -35,21 +35,46 @@ from helpers.commands import (
 from sqs.helpers import boto_client
 
 # These sources do not change during the backup, so a restore must reproduce their listings.
-STABLE = ["queues/orders", "queues/bulk", "queues/frail", "queues/copied", "queues/hooked",
-          "topics/news/subscriptions/all", "topics/news/subscriptions/sports"]
-CONTENT_FIELDS = ["uuid", "body", "body_base64", "content_type", "attributes", "attribute_types", "sender", "sent_at", "group_id",
-                  "priority", "routing_key", "topic", "dedup_id"]
+STABLE = [
+    "queues/orders",
+    "queues/bulk",
+    "queues/frail",
+    "queues/copied",
+    "queues/hooked",
+    "topics/news/subscriptions/all",
+    "topics/news/subscriptions/sports",
+]
+CONTENT_FIELDS = [
+    "uuid",
+    "body",
+    "body_base64",
+    "content_type",
+    "attributes",
+    "attribute_types",
+    "sender",
+    "sent_at",
+    "group_id",
+    "priority",
+    "routing_key",
+    "topic",
+    "dedup_id",
+]
 # A replica that missed a delivery does not know these.
 STATE_FIELDS = ["state", "receive_count", "failure_count", "last_error"]
 
 
 def describe(call, source, fields=CONTENT_FIELDS):
-    return [{field: it.get(field) for field in fields} | {"reason": it.get("dead_letter", {}).get("reason")}
-            for it in listing(call, source)]
+    return [
+        {field: it.get(field) for field in fields} | {"reason": it.get("dead_letter", {}).get("reason")}
+        for it in listing(call, source)
+    ]
 
 
 def move_all(call, source, to):
-    wait_until(f"{source} is empty", lambda: call("POST", f"queues/{source}/moves", {"to": to}) and not bodies(call, f"queues/{source}"))
+    wait_until(
+        f"{source} is empty",
+        lambda: call("POST", f"queues/{source}/moves", {"to": to}) and not bodies(call, f"queues/{source}"),
+    )
 
 
 def create_definitions(alice, bob, endpoint):
@@ -62,9 +87,13 @@ def create_definitions(alice, bob, endpoint):
     alice("PUT", "queues/frail", {"max_failures": 2, "lease_seconds": 3600})
     alice("PUT", "queues/work", {"dead_letter_queue": "a-dead", "lease_seconds": 3600})
     alice("PUT", "topics/news", {"keep_seconds": DAY_SECONDS})
-    subscriptions = {"all": {"lease_seconds": 3600}, "sports": {"filter": {"routing_key": "sports.#"}, "start": "earliest"},
-                     "copy": {"deliver_to": "copied"}, "hold": {"deliver_to": "held", "paused": True},
-                     "late": {"deliver_to": "late", "paused": True}}
+    subscriptions = {
+        "all": {"lease_seconds": 3600},
+        "sports": {"filter": {"routing_key": "sports.#"}, "start": "earliest"},
+        "copy": {"deliver_to": "copied"},
+        "hold": {"deliver_to": "held", "paused": True},
+        "late": {"deliver_to": "late", "paused": True},
+    }
     for name, config in subscriptions.items():
         alice("PUT", f"topics/news/subscriptions/{name}", config)
     alice("PUT", "topics/news/subscriptions/pushed", {"filter": {"routing_key": "unused"}})
@@ -72,15 +101,28 @@ def create_definitions(alice, bob, endpoint):
     alice("PUT", "topics/news/schedules/yearly", {"cron": "0 0 29 2 *", "message": {"body": "tick"}})
     bob("PUT", "queues/hooked", {})
     bob("PUT", "queues/hooked/schedules/yearly", {"cron": "0 0 29 2 *", "message": {"body": "tick"}})
-    return bob("PUT", "queues/hooked/push", {"url": endpoint.url("/hooked"), "authorization": "Bearer gateway", "ack_on_202": True})["secret"]
+    return bob(
+        "PUT",
+        "queues/hooked/push",
+        {"url": endpoint.url("/hooked"), "authorization": "Bearer gateway", "ack_on_202": True},
+    )["secret"]
 
 
 def create_messages(alice, bob):
-    send(bob, "queues/orders", [it | {"group_id": f"g{number % 3}", "dedup_id": it["body"]} for number, it in enumerate(numbered("o", 30))])
-    send(alice, "queues/orders", [
-        {"body_base64": base64.b64encode(os.urandom(700_000)).decode(), "content_type": "image/png", "priority": 7},
-        {"body": "\x01é" * 2000, "attributes": {"n": "1.5"}, "attribute_types": {"n": "Number"}},
-        {"body": "later", "delay_seconds": DAY_SECONDS, "ttl_seconds": 2 * DAY_SECONDS}])
+    send(
+        bob,
+        "queues/orders",
+        [it | {"group_id": f"g{number % 3}", "dedup_id": it["body"]} for number, it in enumerate(numbered("o", 30))],
+    )
+    send(
+        alice,
+        "queues/orders",
+        [
+            {"body_base64": base64.b64encode(os.urandom(700_000)).decode(), "content_type": "image/png", "priority": 7},
+            {"body": "\x01é" * 2000, "attributes": {"n": "1.5"}, "attribute_types": {"n": "Number"}},
+            {"body": "later", "delay_seconds": DAY_SECONDS, "ttl_seconds": 2 * DAY_SECONDS},
+        ],
+    )
     send(alice, "queues/bulk", numbered("b", 1_100))
     send(alice, "queues/frail", numbered("f", 1))
     fail(alice, "queues/frail", 2, outcome="failed", delay_seconds=0, reason="twice")
@@ -94,7 +136,11 @@ def create_messages(alice, bob):
     fail(alice, "topics/news/subscriptions/all", 1, outcome="failed", delay_seconds=DAY_SECONDS, reason="busy")
     fail(alice, "topics/news/subscriptions/sports", 1, outcome="poison")
     wait_for_value("the linked queue", lambda: len(bodies(alice, "queues/copied")), 6)
-    wait_for_value("the link's backlog", lambda: sum(map(alice("GET", "topics/news/subscriptions/copy")["stats"].get, ["ready", "leased"])), 0)
+    wait_for_value(
+        "the link's backlog",
+        lambda: sum(map(alice("GET", "topics/news/subscriptions/copy")["stats"].get, ["ready", "leased"])),
+        0,
+    )
     alice("POST", "queues/copied/leases", {"max_messages": 2, "auto_ack": True})
     # The messages no longer fit these limits.
     alice("PATCH", "queues/orders", {"max_message_bytes": 10, "max_bytes": 1000})
@@ -133,6 +179,7 @@ def evade_backup(nodes, moves):
         if response.status == 200 and "next_cursor" not in response.json:
             read.add(step)
         return response
+
     return hook
 
 
@@ -160,7 +207,11 @@ def saved(open_sandbox):
                 body = f"busy{len(confirmed)}"
                 send(alice, "queues/busy", [{"body": body, "dedup_id": body}])
                 confirmed.append(body)
-        file, url = sandbox.directory / "cluster.backup", Interceptor(lagging, evade_backup([first, second, lagging], moves)).url
+
+        file, url = (
+            sandbox.directory / "cluster.backup",
+            Interceptor(lagging, evade_backup([first, second, lagging], moves)).url,
+        )
         with ThreadPoolExecutor() as pool:
             sender = pool.submit(load)
             try:
@@ -211,10 +262,15 @@ def test_restore_has_every_message(sandbox, saved, size):
     check_messages(alice, saved)
 
     assert "Attributes" in boto_client(node, saved.key, attempts=5).get_queue_attributes(
-        QueueUrl=f"{node.url}/000000000000/hooked", AttributeNames=["QueueArn"])
+        QueueUrl=f"{node.url}/000000000000/hooked", AttributeNames=["QueueArn"]
+    )
     worker = node.bearer(saved.key["secret"], retry_interval=0.2)
     worker.expect(201, "POST", "/v1/queues/hooked/messages", {"messages": [{"body": "pushed"}]})
-    assert alice("GET", "queues/hooked/push")["status"] == alice("GET", "queues/hooked/schedules/yearly")["status"] == "paused"
+    assert (
+        alice("GET", "queues/hooked/push")["status"]
+        == alice("GET", "queues/hooked/schedules/yearly")["status"]
+        == "paused"
+    )
     assert len(saved.endpoint.connections) == calls
     delivered = len(saved.endpoint.deliveries)
     for resume in report["resume_commands"]:
@@ -232,7 +288,10 @@ def test_restore_has_every_message(sandbox, saved, size):
     alice("PATCH", "topics/news/subscriptions/hold", {"paused": False})
     wait_for_value("the link's backlog", lambda: bodies(alice, "queues/held"), sorted(published))
     # The count in the response omits what an attempt that ended with a 503 has moved.
-    wait_until("the dead letters are redriven", lambda: alice("POST", "queues/a-dead/redrives", {}) and not bodies(alice, "queues/a-dead"))
+    wait_until(
+        "the dead letters are redriven",
+        lambda: alice("POST", "queues/a-dead/redrives", {}) and not bodies(alice, "queues/a-dead"),
+    )
     assert len(bodies(alice, "queues/work")) == 6
     heads = alice("POST", "queues/orders/leases", {"max_messages": 10})["messages"]
     assert {it["body"] for it in heads if "group_id" in it} <= {"o0", "o1", "o2"}
@@ -254,7 +313,9 @@ def test_delivery_state_is_restored(sandbox, node, client, tmp_path):
         fail(call, source, 1, outcome="failed", delay_seconds=DAY_SECONDS, reason="later")
         fail(call, source, 1, outcome="requeue")
     send(call, "queues/q", numbered("d", 1, delay_seconds=DAY_SECONDS))
-    wait_for_value("the expired message", lambda: [it["reason"] for it in describe(call, "queues/expiring")], ["expired"])
+    wait_for_value(
+        "the expired message", lambda: [it["reason"] for it in describe(call, "queues/expiring")], ["expired"]
+    )
     run(node, "backup", "create", file)
 
     target = sandbox.node().start()
@@ -299,6 +360,7 @@ def test_running_move_task_loses_nothing_and_is_not_restored(sandbox, node, clie
             moved = len(bodies(call, "queues/to"))
             wait_until("the task moves more than one batch", lambda: len(bodies(call, "queues/to")) > moved + 2)
         return forward()
+
     run(node, "backup", "create", "backup", url=Interceptor(node, hook).url)
     assert call("GET", "queues/from/move-tasks")["items"][0]["state"] == "running"
 
@@ -326,6 +388,7 @@ def test_interrupted_restore_can_be_repeated(sandbox, saved):
                 is_stuck.set()
                 is_killed.wait(TIMEOUT_SECONDS)
         return response
+
     with command(node, "backup", "restore", saved.file, url=Interceptor(node, hook).url) as process:
         is_stuck.wait(TIMEOUT_SECONDS)
         process.kill()
@@ -338,6 +401,7 @@ def test_interrupted_restore_can_be_repeated(sandbox, saved):
         if path.startswith("/v1/queues/tertulia-restore-"):
             forward()
         return forward()
+
     output = run(node, "backup", "restore", saved.file, url=Interceptor(node, delete_marker_twice).url)
     assert "user alice already exists" in output and "user bob" not in output
     check_messages(api(node), saved)
@@ -350,7 +414,9 @@ def test_unusable_file_changes_nothing(sandbox, saved):
     assert stat.S_IMODE(saved.file.stat().st_mode) == 0o600 and list(saved.file.parent.glob("*.partial")) == []
     assert b"billing" not in data and "is intact" in run(node, "backup", "verify", saved.file)
     before = run(node, "definitions", "export")
-    assert "the passphrase is wrong" in run(node, "backup", "restore", saved.file, passphrase="another passphrase", code=1)
+    assert "the passphrase is wrong" in run(
+        node, "backup", "restore", saved.file, passphrase="another passphrase", code=1
+    )
     flipped = data[:-30] + bytes([data[-30] ^ 1]) + data[-29:]
     for content, error in [(data[:-21], "truncated"), (flipped, "damaged"), (b"{}", "not a Tertulia backup")]:
         file.write_bytes(content)
@@ -374,7 +440,11 @@ def test_backup_replaces_only_backups(node, client, tmp_path):
     file.write_text("previous")
     link.symlink_to(file)
     (tmp_path / "null").symlink_to("/dev/null")
-    for path, error in [(file, "not a Tertulia backup"), (tmp_path / "null", "not a regular file"), ("-", "standard output")]:
+    for path, error in [
+        (file, "not a Tertulia backup"),
+        (tmp_path / "null", "not a regular file"),
+        ("-", "standard output"),
+    ]:
         assert error in run(node, "backup", "create", path, code=1)
     assert file.read_text() == "previous"
     file.write_text("")
@@ -384,6 +454,7 @@ def test_backup_replaces_only_backups(node, client, tmp_path):
 
     def hook(path, body, forward):
         return types.SimpleNamespace(status=400, body=b"") if body.get("name") == "q" else forward()
+
     assert "cannot read q" in run(node, "backup", "create", link, url=Interceptor(node, hook).url, code=1)
     scoped = call("POST", "api-keys", {"name": "scoped", "scopes": ["manage", "browse", "receive"]})["secret"]
     assert "forbidden" in run(node, "backup", "create", file, token=scoped, code=1)
@@ -423,6 +494,7 @@ def test_users_cannot_prevent_a_backup(sandbox, node, client, tmp_path):
         elif path == "/v1/cluster":
             return types.SimpleNamespace(status=200, body=forward().body.replace(b'"corrupt":false', b'"corrupt":true'))
         return forward()
+
     output = run(node, "backup", "create", file, "--output", "json", url=Interceptor(node, hook).url)
     corrupt, rerouted, replaced = json.loads(output.splitlines()[-1])["warnings"]
     assert "reports corrupt data" in corrupt and f"warning: {corrupt}" in output
@@ -449,7 +521,12 @@ def test_import_rejects_what_the_api_rejects(node, client, tmp_path):
         return {"queues": [{"name": "q"} | fields]}
 
     def schedule(message, **fields):
-        return {"schedules": [{"queue": "q", "name": "s", "cron": "0 0 29 2 *", "message": {"body": "x"} | message} | fields]}
+        return {
+            "schedules": [
+                {"queue": "q", "name": "s", "cron": "0 0 29 2 *", "message": {"body": "x"} | message} | fields
+            ]
+        }
+
     for definitions, error in [
         (queue(webhook=webhook | {"url": "nonsense"}), "webhook.url"),
         (queue(webhook=webhook | {"authorization": "a\nb"}), "webhook.authorization"),
@@ -462,13 +539,24 @@ def test_import_rejects_what_the_api_rejects(node, client, tmp_path):
         (schedule({"dedup_id": "d"}), "message.dedup_id"),
         (schedule({}, topic="t"), "not both"),
         ({"users": [{"name": "carol", "password_hash": "plain"}]}, "not a usable scrypt hash"),
-        ({"users": [{"name": "carol", "password_hash": f"$scrypt$ln=40,r=8,p=3${'A' * 22}${'A' * 43}"}]}, "not a usable scrypt hash"),
+        (
+            {"users": [{"name": "carol", "password_hash": f"$scrypt$ln=40,r=8,p=3${'A' * 22}${'A' * 43}"}]},
+            "not a usable scrypt hash",
+        ),
         ({"users": [{"name": "alice", "admin": False}]}, "cannot demote or disable"),
-        ({"users": [{"name": "alice", "disabled": True}, {"name": "carol", "admin": True}]}, "cannot demote or disable"),
+        (
+            {"users": [{"name": "alice", "disabled": True}, {"name": "carol", "admin": True}]},
+            "cannot demote or disable",
+        ),
         ({"version": 2}, "upgrade"),
     ]:
         assert error in import_(definitions, "--dry-run", code=1)
-    message = {"order": [1, 0], "sender": "alice", "sent_at_ms": 1, "content": {"body": "x", "content_type": "a\r\nb: c"}}
+    message = {
+        "order": [1, 0],
+        "sender": "alice",
+        "sent_at_ms": 1,
+        "content": {"body": "x", "content_type": "a\r\nb: c"},
+    }
     request = {"kind": "queue", "name": "q", "restore_id": "r", "first_index": 0, "messages": [message]}
     response = node.client("alice").request("POST", "/v1/backup/imports", request)
     assert response.status == 422 and "messages[0].content.content_type" in response.text
@@ -480,14 +568,21 @@ def test_import_rejects_what_the_api_rejects(node, client, tmp_path):
     assert exported == webhook | {"max_in_flight": 10, "timeout_seconds": 30, "creator": "alice"}
 
     for fields, changed, has_authorization in [
-        ({"authorization": "Bearer gateway", "ack_on_202": True}, 1, True), ({}, 1, True), ({}, 0, True),
-        ({"authorization": ""}, 1, None), ({"authorization": ""}, 0, None),
-        ({"authorization": "Bearer gateway"}, 1, True), ({"url": "https://other.invalid/"}, 1, None),
+        ({"authorization": "Bearer gateway", "ack_on_202": True}, 1, True),
+        ({}, 1, True),
+        ({}, 0, True),
+        ({"authorization": ""}, 1, None),
+        ({"authorization": ""}, 0, None),
+        ({"authorization": "Bearer gateway"}, 1, True),
+        ({"url": "https://other.invalid/"}, 1, None),
     ]:
         output = import_(queue(webhook=webhook | fields))
         assert f"{changed} changed" in output and "gateway" not in output
         view = call("GET", "queues/q/push")
-        assert (view.get("has_authorization"), view["config"].get("ack_on_202")) == (has_authorization, fields.get("ack_on_202"))
+        assert (view.get("has_authorization"), view["config"].get("ack_on_202")) == (
+            has_authorization,
+            fields.get("ack_on_202"),
+        )
 
 
 @pytest.mark.gate
@@ -497,10 +592,14 @@ def test_definitions_are_validated_compared_and_merged(node, client, saved, tmp_
     def import_(definitions, *flags, code=0):
         file.write_text(json.dumps({"version": 1} | definitions))
         return run(node, "definitions", "import", file, *flags, code=code)
+
     queues = [{"name": f"q{number:03}"} for number in range(210)]
     document = saved.definitions | {"queues": saved.definitions["queues"] + queues}
     assert "create subscription news/sports\n" in import_(document, "--dry-run")
-    invalid = import_(document | {"topics": [{"name": "news", "owner": "mallory"}, {"name": "t", "settings": {"replicas": 0}}]}, code=1)
+    invalid = import_(
+        document | {"topics": [{"name": "news", "owner": "mallory"}, {"name": "t", "settings": {"replicas": 0}}]},
+        code=1,
+    )
     assert "topic `news`: user `mallory` does not exist" in invalid and "topic `t`: replicas: must be" in invalid
     assert call("GET", "queues")["items"] == []
 
@@ -510,11 +609,19 @@ def test_definitions_are_validated_compared_and_merged(node, client, saved, tmp_
     assert len(json.loads(exported)["queues"]) == len(document["queues"])
     assert not any(it in exported for it in ("scrypt", "whsec_", "signing_secret", saved.endpoint.url()))
 
-    change = {"users": [{"name": "bob", "disabled": True}, {"name": "carol"}],
-              "queues": [{"name": "orders", "settings": {"lease_seconds": 5}, "grants": {"carol": ["browse"]}}]}
+    change = {
+        "users": [{"name": "bob", "disabled": True}, {"name": "carol"}],
+        "queues": [{"name": "orders", "settings": {"lease_seconds": 5}, "grants": {"carol": ["browse"]}}],
+    }
     assert import_(change).splitlines() == [
-        "update user bob", "  disabled: false -> true", "create user carol", "update queue orders",
-        '  grants.carol: null -> ["browse"]', "  settings.lease_seconds: 3600 -> 5", "3 changed, 0 unchanged"]
+        "update user bob",
+        "  disabled: false -> true",
+        "create user carol",
+        "update queue orders",
+        '  grants.carol: null -> ["browse"]',
+        "  settings.lease_seconds: 3600 -> 5",
+        "3 changed, 0 unchanged",
+    ]
     assert [it["username"] for it in call("GET", "queues/orders/grants")["items"]] == ["bob", "carol"]
     for user, password in [("bob", PASSWORD), ("carol", "!")]:
         assert Client(node.port, node.ca_file, basic_auth(user, password)).request("GET", "/v1/users/me").status == 401

@@ -38,7 +38,7 @@ def copy(source, target, hook=None):
 
 def define(call, kind, definitions):
     for index in range(0, len(definitions), 50):
-        call("POST", "definitions/imports", {"definitions": {kind: definitions[index:index + 50]}})
+        call("POST", "definitions/imports", {"definitions": {kind: definitions[index : index + 50]}})
 
 
 def test_largest_message_is_restored(sandbox, node, client):
@@ -63,21 +63,41 @@ def test_small_node_restores_what_it_accepted(sandbox):
         send(bob, "queues/escaped", [message])
     bob("PUT", "topics/filtered", {})
     for number in range(20):
-        bob("PUT", f"topics/filtered/subscriptions/s{number}", {"filter": {"attributes": {f"k{it}": ESCAPED * 1024 for it in range(32)}}})
+        bob(
+            "PUT",
+            f"topics/filtered/subscriptions/s{number}",
+            {"filter": {"attributes": {f"k{it}": ESCAPED * 1024 for it in range(32)}}},
+        )
     alice("PUT", "topics/wide", {})
     define(alice, "subscriptions", [{"topic": "wide", "name": f"s{it}"} for it in range(1000)])
     # An import is much faster than a thousand receives and releases of this message.
     content = {"body": "x", "attributes": {"a": ESCAPED * 550_000}}
-    state = {"receive_count": 1, "failure_count": 1, "dead_reason": "poison", "last_error": {"kind": "released", "reason": ESCAPED * 1024}}
-    message = {"order": [1, 0], "sender": "bob", "sent_at_ms": 1, "content": content,
-               "deliveries": [state | {"subscription": f"s{it}"} for it in range(1000)]}
-    alice("POST", "backup/imports", {"kind": "topic", "name": "wide", "restore_id": "r", "first_index": 0, "messages": [message]})
+    state = {
+        "receive_count": 1,
+        "failure_count": 1,
+        "dead_reason": "poison",
+        "last_error": {"kind": "released", "reason": ESCAPED * 1024},
+    }
+    message = {
+        "order": [1, 0],
+        "sender": "bob",
+        "sent_at_ms": 1,
+        "content": content,
+        "deliveries": [state | {"subscription": f"s{it}"} for it in range(1000)],
+    }
+    alice(
+        "POST",
+        "backup/imports",
+        {"kind": "topic", "name": "wide", "restore_id": "r", "first_index": 0, "messages": [message]},
+    )
     target = start(sandbox, 256)
     call = copy(source, target)
     assert bodies(call, "queues/escaped") == [f"e{it}" for it in range(9)]
     assert len(call("GET", "topics/filtered/subscriptions")["items"]) == 20
     for name in ("s0", "s999"):
-        assert [it["last_error"]["reason"] for it in listing(call, f"topics/wide/subscriptions/{name}")] == [ESCAPED * 1024]
+        assert [it["last_error"]["reason"] for it in listing(call, f"topics/wide/subscriptions/{name}")] == [
+            ESCAPED * 1024
+        ]
     assert max(it.memory("VmHWM") for it in (source, target)) < 256 * MIB
 
 
@@ -91,6 +111,7 @@ def deletion_loops(node, user, count):
             client.request("PUT", path, {})
             if client.request("DELETE", f"{path}?messages=if_empty").status == 204:
                 deleted.add(index)
+
     with ThreadPoolExecutor(count) as pool:
         loops = pool.map(loop, range(count))
         try:
@@ -118,13 +139,15 @@ def test_deletions_fail_no_export(sandbox, size):
 def test_background_work_is_imported_again_while_a_node_is_offline(sandbox):
     node, _, offline = sandbox.cluster(3).start().nodes
     node.register("alice", retry_interval=0.2)
-    request = {"definitions": {
-        "reservations": [{"pattern": "q*", "owner": "alice"}],
-        "queues": [{"name": "q", "webhook": {"url": "https://example.invalid/", "secret": "whsec_" + "A" * 32}}],
-        "topics": [{"name": "t"}],
-        "subscriptions": [{"topic": "t", "name": "link", "deliver_to": "q"}],
-        "schedules": [{"queue": "q", "name": "s", "cron": "0 0 29 2 *", "message": {"body": "x"}}],
-    }}
+    request = {
+        "definitions": {
+            "reservations": [{"pattern": "q*", "owner": "alice"}],
+            "queues": [{"name": "q", "webhook": {"url": "https://example.invalid/", "secret": "whsec_" + "A" * 32}}],
+            "topics": [{"name": "t"}],
+            "subscriptions": [{"topic": "t", "name": "link", "deliver_to": "q"}],
+            "schedules": [{"queue": "q", "name": "s", "cron": "0 0 29 2 *", "message": {"body": "x"}}],
+        }
+    }
     api(node)("POST", "definitions/imports", request)
     offline.kill()
     node.client("alice", timeout=60).expect(204, "POST", "/v1/definitions/imports", request)
@@ -142,13 +165,25 @@ def test_deletions_between_all_pages_fail_no_backup(sandbox, node, client):
         if path != "/v1/definitions/exports" or "cursor" in body:
             return forward()
         name = f"gone{next(numbers)}"
-        alice("POST", "definitions/imports", {"definitions": {
-            "users": [{"name": name}], "topics": [{"name": name}], "subscriptions": [{"topic": name, "name": "s"}],
-            "schedules": [{"queue": "orders", "name": "s", "sender": name, "cron": "0 0 29 2 *", "message": {"body": "x"}}]}})
+        alice(
+            "POST",
+            "definitions/imports",
+            {
+                "definitions": {
+                    "users": [{"name": name}],
+                    "topics": [{"name": name}],
+                    "subscriptions": [{"topic": name, "name": "s"}],
+                    "schedules": [
+                        {"queue": "orders", "name": "s", "sender": name, "cron": "0 0 29 2 *", "message": {"body": "x"}}
+                    ],
+                }
+            },
+        )
         response = forward()
         for deleted in (f"topics/{name}", "queues/orders/schedules/s", f"users/{name}"):
             alice("DELETE", deleted)
         return response
+
     call = copy(node, start(sandbox), hook)
     assert bodies(call, "queues/orders") == ["o0"]
     assert [it["name"] for it in call("GET", "topics")["items"]] == ["shared"]
@@ -179,6 +214,7 @@ def test_schedule_that_is_listed_twice_fails_no_backup(sandbox, node, client):
             define(alice, "schedules", [it for it in schedules if it["queue"] in recreated])
         listed.update(page)
         return response
+
     call = copy(node, start(sandbox), hook)
     assert listed_twice
     assert len(call("GET", "queues")["items"]) == len(queues)
@@ -200,7 +236,9 @@ def test_replaced_subscriptions_do_not_add_up_beyond_the_limit(sandbox, node, cl
         fail(alice, f"topics/t/subscriptions/redriven{number}", 1, outcome="poison")
         wait_until("the dead letter has moved", lambda: bodies(alice, f"queues/dead{number}"))
         alice("DELETE", f"topics/t/subscriptions/redriven{number}")
-    links = [{"topic": "t", "name": f"link{it}", "deliver_to": "target", "settings": {"paused": True}} for it in range(3)]
+    links = [
+        {"topic": "t", "name": f"link{it}", "deliver_to": "target", "settings": {"paused": True}} for it in range(3)
+    ]
     define(alice, "subscriptions", links + [{"topic": "t", "name": f"s{it}"} for it in range(997)])
     send(alice, "topics/t", numbered("m", 1))
     pages = {}
@@ -220,6 +258,7 @@ def test_replaced_subscriptions_do_not_add_up_beyond_the_limit(sandbox, node, cl
             if number == 2:
                 alice("DELETE", "queues/empty")
         return response
+
     call = copy(node, start(sandbox), hook)
     call("PATCH", "topics/t/subscriptions/link2", {"paused": False})
     wait_until("the target has the message of each link", lambda: bodies(call, "queues/target") == ["m0"] * 3)
@@ -253,6 +292,7 @@ def test_deleted_objects_do_not_add_up_beyond_the_memory_budget(sandbox):
                     bob("PUT", f"{topics[-1]}/subscriptions/s{number}", {"filter": {"attributes": attributes}})
                 send(bob, topics[-1], numbered("b", 1, attributes=attributes))
         return forward()
+
     call = copy(source, start(sandbox, 256), hook)
     assert bodies(call, "topics/z/subscriptions/s", "topics/t0/subscriptions/s0") == ["a0", "b0"]
 
@@ -275,6 +315,7 @@ def test_messages_that_move_to_new_queues_are_kept(sandbox, node, client, attemp
             for queue in queues:
                 bob("POST", "queues/source/moves", {"to": queue["name"], "max_messages": 1})
         return forward()
+
     call = copy(node, start(sandbox), hook)
     queues = call("GET", "queues")["items"]
     assert bodies(call, *(f"queues/{it['name']}" for it in queues)) == sorted(it["body"] for it in messages)
@@ -285,7 +326,16 @@ def test_messages_that_move_to_new_queues_are_kept(sandbox, node, client, attemp
 
 @pytest.mark.gate
 def test_restore_finishes_the_other_objects(sandbox, node, client):
-    alice, sources = api(node), ["queues/bad", "queues/good", "queues/invalid", "topics/t/subscriptions/good", "topics/t/subscriptions/invalid"]
+    alice, sources = (
+        api(node),
+        [
+            "queues/bad",
+            "queues/good",
+            "queues/invalid",
+            "topics/t/subscriptions/good",
+            "topics/t/subscriptions/invalid",
+        ],
+    )
     key = alice("POST", "api-keys", {"name": "worker"})["secret"]
     for path in ["topics/t", *sources]:
         alice("PUT", path, {})
@@ -298,6 +348,7 @@ def test_restore_finishes_the_other_objects(sandbox, node, client):
         if body.get("name") == "bad" or '"invalid"' in json.dumps(body):
             return types.SimpleNamespace(status=422, body=b'{"code": "validation-failed", "detail": "rejected"}')
         return forward()
+
     output = run(target, "backup", "restore", "backup", "--output", "json", url=Interceptor(target, hook).url, code=1)
     [report] = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
     assert list(report["failures"]) == ["queue bad", "queue invalid", "subscription t/invalid", "topic t"]
@@ -318,5 +369,7 @@ def test_restore_names_a_queue_that_needs_more_memory(sandbox, node, client):
         send(api(node), f"queues/{name}", [{"body": "x" * size}])
     run(node, "backup", "create", "backup")
     target = start(sandbox, 256)
-    assert "cannot restore queue large: it is too large for this node" in run(target, "backup", "restore", "backup", code=1)
+    assert "cannot restore queue large: it is too large for this node" in run(
+        target, "backup", "restore", "backup", code=1
+    )
     assert bodies(api(target), "queues/small") == ["x"]

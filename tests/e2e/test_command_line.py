@@ -18,12 +18,18 @@ class Cli:
         node = sandbox.node().start()
         self.client = node.register("alice")
         self.binary = sandbox.binary
-        self.env = os.environ | {"TERTULIA_ENDPOINT": node.url, "TERTULIA_CA": str(node.ca_file),
-                                 "TERTULIA_TOKEN": node.tokens["alice"], "XDG_CONFIG_HOME": str(sandbox.directory)}
+        self.env = os.environ | {
+            "TERTULIA_ENDPOINT": node.url,
+            "TERTULIA_CA": str(node.ca_file),
+            "TERTULIA_TOKEN": node.tokens["alice"],
+            "XDG_CONFIG_HOME": str(sandbox.directory),
+        }
 
     def __call__(self, line, code=0, input=""):
         """Returns the standard output of a command, or its standard error if it is expected to fail."""
-        result = subprocess.run([self.binary, *shlex.split(line)], env=self.env, input=input, capture_output=True, text=True, timeout=60)
+        result = subprocess.run(
+            [self.binary, *shlex.split(line)], env=self.env, input=input, capture_output=True, text=True, timeout=60
+        )
         assert result.returncode == code, f"{line}: {result.stdout}{result.stderr}"
         return result.stderr if code else result.stdout
 
@@ -46,7 +52,9 @@ def parse_sections(text):
     return sections
 
 
-@pytest.mark.parametrize(("kind", "verb", "source"), [("queue", "send", "once"), ("topic", "publish", "once-topic/all")])
+@pytest.mark.parametrize(
+    ("kind", "verb", "source"), [("queue", "send", "once"), ("topic", "publish", "once-topic/all")]
+)
 def test_dedup_id_is_the_one_of_the_api(cli, kind, verb, source):
     name = source.split("/")[0]
     cli(f"{kind} create {name}")
@@ -57,7 +65,9 @@ def test_dedup_id_is_the_one_of_the_api(cli, kind, verb, source):
     assert "already" in cli(f"{verb} {name} x --dedup-id order-42")
     assert "idempotency-mismatch" in cli(f"{verb} {name} other --dedup-id order-42", code=1)
 
-    response = cli.client.request("POST", f"/v1/{kind}s/{name}/messages", {"messages": [{"body": "x", "dedup_id": "order-42"}]})
+    response = cli.client.request(
+        "POST", f"/v1/{kind}s/{name}/messages", {"messages": [{"body": "x", "dedup_id": "order-42"}]}
+    )
     assert response.json["results"][0]["status"] == "duplicate"
     assert cli(f"receive {source} --max 10 --ack --body") == "x\n"
 
@@ -151,12 +161,24 @@ def test_guessed_commands_work(cli):
     assert "`tertulia queue list`" in cli("get queues", code=2)
 
 
-@pytest.mark.parametrize(("kind", "name", "flags", "expected"), [
-    ("queue", "shown", "--lease 90 --max-bytes 5000000000 --paused",
-     {"lease": "1m30s", "retention": "14d", "max_bytes": "5GB", "max_message_bytes": "1MiB", "paused": "yes"}),
-    ("topic", "shown-topic", "--keep 90061 --max-message-bytes 1025", {"keep": "1d1h1m1s", "max_message_bytes": "1025B", "max_bytes": "0 (no limit)"}),
-    ("subscription", "parent/shown", "--backoff-max 7200", {"backoff_max": "2h", "rate_limit_period": "1s"}),
-])
+@pytest.mark.parametrize(
+    ("kind", "name", "flags", "expected"),
+    [
+        (
+            "queue",
+            "shown",
+            "--lease 90 --max-bytes 5000000000 --paused",
+            {"lease": "1m30s", "retention": "14d", "max_bytes": "5GB", "max_message_bytes": "1MiB", "paused": "yes"},
+        ),
+        (
+            "topic",
+            "shown-topic",
+            "--keep 90061 --max-message-bytes 1025",
+            {"keep": "1d1h1m1s", "max_message_bytes": "1025B", "max_bytes": "0 (no limit)"},
+        ),
+        ("subscription", "parent/shown", "--backoff-max 7200", {"backoff_max": "2h", "rate_limit_period": "1s"}),
+    ],
+)
 def test_shown_settings_can_be_passed_back(cli, kind, name, flags, expected):
     cli("topic create parent")
     cli(f"{kind} create {name} {flags}")

@@ -12,6 +12,7 @@ def test_exactly_one_concurrent_creation_returns_201(sandbox):
     clients = [node.admin for node in nodes] * 2
 
     with ThreadPoolExecutor(len(clients)) as pool:
+
         def create(path, body):
             statuses = sorted(pool.map(lambda it: it.request("PUT", f"/v1/{path}", body).status, clients))
             assert statuses == [200] * (len(clients) - 1) + [201], path

@@ -17,7 +17,7 @@ MAX_COMPRESSED_BYTES = 150_000
 @pytest.mark.gate
 def test_every_text_is_translated_and_used():
     """Each key is used and has the same placeholders in both languages. The type check catches missing keys."""
-    string = r'''(?:"[^"]*"|'[^']*')'''
+    string = r"""(?:"[^"]*"|'[^']*')"""
     text = rf"({string}(?:\s*\+\s*{string})*)"
     source = "".join(file.read_text() for file in CONSOLE_DIR.glob("*.js") if not file.name.startswith("texts-"))
     tables = "".join(file.read_text() for file in CONSOLE_DIR.glob("texts-*.js"))
@@ -30,8 +30,12 @@ def test_every_text_is_translated_and_used():
     # The values of an enum setting are labeled `SETTING.VALUE`.
     schemas = without_wrappers(json.loads(api))["components"]["schemas"]
     settings = schemas["QueueConfig"]["properties"] | schemas["SubscriptionConfig"]["properties"]
-    choices = {f"{name}.{value}" for name, setting in settings.items()
-               for part in setting.get("allOf", []) for value in schemas[part["$ref"].rpartition("/")[2]].get("enum", [])}
+    choices = {
+        f"{name}.{value}"
+        for name, setting in settings.items()
+        for part in setting.get("allOf", [])
+        for value in schemas[part["$ref"].rpartition("/")[2]].get("enum", [])
+    }
     for key, english, spanish in entries:
         placeholders = [set(re.findall(r"{(\w+)}", it)) for it in (english, spanish)]
         assert placeholders[0] == placeholders[1], f"{key}: the placeholders differ"

@@ -27,8 +27,14 @@ def is_running(pid):
 @pytest.mark.gate
 def test_command_gets_the_body_and_metadata_but_no_secret(workers, sandbox):
     queue, body = Queue(workers.admin), os.urandom(MIB // 8)
-    workers.send(queue, {"body_base64": base64.b64encode(body).decode(), "priority": 3,
-                         "attributes": {"table-id": "4", "odd": "a\0b", "big": "x" * 200_000}})
+    workers.send(
+        queue,
+        {
+            "body_base64": base64.b64encode(body).decode(),
+            "priority": 3,
+            "attributes": {"table-id": "4", "odd": "a\0b", "big": "x" * 200_000},
+        },
+    )
     [stored], proxy = queue.messages(), workers.proxy()
     worker = workers.start(queue.name, "cat >body; env >env; echo to-stdout; echo to-stderr >&2")
     queue.expect_empty()
@@ -36,9 +42,19 @@ def test_command_gets_the_body_and_metadata_but_no_secret(workers, sandbox):
     assert (sandbox.directory / "body").read_bytes() == body
     assert workers.log().splitlines()[:2] == ["to-stdout", "to-stderr"]
     env = dict(line.split("=", 1) for line in workers.lines("env"))
-    expected = {"ID": stored["id"], "UUID": stored["uuid"],
-                "SOURCE": queue.name, "SENDER": "alice", "RECEIVE_COUNT": "1", "FAILURE_COUNT": "0",
-                "ATTRIBUTE_TABLE_ID": "4", "ATTRIBUTE_ODD": "a\ufffdb", "ATTRIBUTE_BIG": None, "GROUP_ID": None, "PRIORITY": "3"}
+    expected = {
+        "ID": stored["id"],
+        "UUID": stored["uuid"],
+        "SOURCE": queue.name,
+        "SENDER": "alice",
+        "RECEIVE_COUNT": "1",
+        "FAILURE_COUNT": "0",
+        "ATTRIBUTE_TABLE_ID": "4",
+        "ATTRIBUTE_ODD": "a\ufffdb",
+        "ATTRIBUTE_BIG": None,
+        "GROUP_ID": None,
+        "PRIORITY": "3",
+    }
     assert {name: env.get(f"TERTULIA_MESSAGE_{name}") for name in expected} == expected
     [(_, delivered)] = proxy.deliveries()
     assert [secret for secret in (workers.token, "hunter22", delivered["receipt"]) if secret in str(env)] == []
@@ -61,21 +77,28 @@ def test_exit_code_and_stderr_settle_the_message(workers):
     expected = {
         "echo out of milk >&2; exit 65": ("poison", "out of milk"),
         "seq 50000 >&2; exit 1": ("max_failures", "\n".join(map(str, [50000, *range(49832, 50001)]))),
-        r"printf 'starting\nKeyError: 1\n  at main' >&2; exit 1": ("max_failures", "KeyError: 1\nstarting\nKeyError: 1\n  at main"),
+        r"printf 'starting\nKeyError: 1\n  at main' >&2; exit 1": (
+            "max_failures",
+            "KeyError: 1\nstarting\nKeyError: 1\n  at main",
+        ),
         r"printf 'bad \377' >&2; exit 1": ("max_failures", "bad \ufffd"),
         "exit 3": ("max_failures", "the command ended with exit status: 3"),
         "echo oops >&2; kill -9 $$": ("max_failures", "the command ended with signal: 9 (SIGKILL)\noops"),
         "sleep 999 & echo $! >>leftover; echo no cups >&2; exit 1": ("max_failures", "no cups"),
     }
     # The last command leaves its input unread, and a process that holds its standard error.
-    workers.send(queue, *({"body": body} for body in [*expected, "sleep 999 & echo $! >>daemon; exit\n" + "#" * (MIB // 8)]))
+    workers.send(
+        queue, *({"body": body} for body in [*expected, "sleep 999 & echo $! >>daemon; exit\n" + "#" * (MIB // 8)])
+    )
     worker = workers.start(queue.name, "/dev/stdin", "--concurrency", "3", shell=["sh"])
     eventually("only dead letters are left", lambda: {item["state"] for item in queue.messages()} == {"dead"})
     stop(worker)
     [daemon] = workers.lines("daemon")
     assert is_running(daemon)
     os.kill(int(daemon), signal.SIGKILL)
-    assert {item["body"]: (item["dead_letter"]["reason"], item["dead_letter"]["detail"]) for item in queue.messages()} == expected
+    assert {
+        item["body"]: (item["dead_letter"]["reason"], item["dead_letter"]["detail"]) for item in queue.messages()
+    } == expected
     assert not is_running(workers.lines("leftover")[0])
     assert workers.log().count("\n") > 50000
 
@@ -170,9 +193,21 @@ def test_receive_follow_survives_a_closed_stderr(workers):
     queue.fill(2)
     os.close(reader)
     # Each failed acknowledgment is reported on standard error.
-    workers.proxy().inject("settlements", only_if(lambda exchange: "ack" in exchange.request, respond(400, "Bad Request", {})))
-    follower = workers.cli("receive", queue.name, "--follow", "--ack", "--max", "1", "-o", "json",
-                           wrapper=["sh", "-c", 'exec "$@" >printed', "-"], output=writer)
+    workers.proxy().inject(
+        "settlements", only_if(lambda exchange: "ack" in exchange.request, respond(400, "Bad Request", {}))
+    )
+    follower = workers.cli(
+        "receive",
+        queue.name,
+        "--follow",
+        "--ack",
+        "--max",
+        "1",
+        "-o",
+        "json",
+        wrapper=["sh", "-c", 'exec "$@" >printed', "-"],
+        output=writer,
+    )
     os.close(writer)
     eventually("both messages are printed", lambda: len(workers.lines("printed")) == 2 or follower.poll() is not None)
     stop(follower)
@@ -295,8 +330,10 @@ def test_token_file_is_read_again_after_a_rejection(workers, sandbox):
     workers.lines("started", 1)
     workers.admin.expect(204, "DELETE", f"/v1/api-keys/{key['api_key_id']}")
     workers.finish()
-    eventually("the key is rejected repeatedly",
-               lambda: sum(it.status == 401 for it in proxy.exchanges("leases", "settlements")) > 2)
+    eventually(
+        "the key is rejected repeatedly",
+        lambda: sum(it.status == 401 for it in proxy.exchanges("leases", "settlements")) > 2,
+    )
     path.write_text(workers.token + "\n")
     queue.expect_empty()
     stop(worker)

@@ -50,7 +50,9 @@ def test_only_a_second_kill_makes_suspects(workers):
 
     uuids = [item["uuid"] for item in queue.messages()]
     workers.finish()
-    worker = workers.start(queue.name, "mkdir running && sleep 0.2 && rmdir running", "--concurrency", "3", "--until-empty")
+    worker = workers.start(
+        queue.name, "mkdir running && sleep 0.2 && rmdir running", "--concurrency", "3", "--until-empty"
+    )
     assert worker.wait(TIMEOUT_SECONDS) == 0
     lines = workers.log().splitlines()
     assert [line.split()[2] for line in lines if "runs alone" in line and queue.name in line] == uuids
@@ -82,7 +84,10 @@ def test_finished_jobs_outlast_an_outage(workers):
     queue.fill(1)
     queue.expect_empty()
     stop(worker)
-    assert next(poll for poll in proxy.exchanges("leases") if poll.arrived_at > opened_at).arrived_at > opened_at + RETRY_SECONDS_MAX
+    assert (
+        next(poll for poll in proxy.exchanges("leases") if poll.arrived_at > opened_at).arrived_at
+        > opened_at + RETRY_SECONDS_MAX
+    )
     assert workers.log().count("cannot settle") == 1
 
 
@@ -188,7 +193,9 @@ def test_error_page_of_one_node_is_not_reported(workers):
 def test_until_empty_leaves_only_delayed_messages_and_those_of_others(workers):
     queue = Queue(workers.admin)
     queue.fill(1)
-    eventually("the message is leased", lambda: workers.admin.expect(200, "POST", f"{queue.path}/leases", {})["messages"])
+    eventually(
+        "the message is leased", lambda: workers.admin.expect(200, "POST", f"{queue.path}/leases", {})["messages"]
+    )
     workers.send(queue, {"body": "later", "delay_seconds": 3600})
     bodies = queue.fill(5)
 

@@ -53,7 +53,7 @@ def corrupt_identity_in_journal(node):
 
 
 def has_timestamp(key, offset):
-    return abs(int.from_bytes(key[offset:offset + 8], "big") / 1000 - time.time()) < 3600
+    return abs(int.from_bytes(key[offset : offset + 8], "big") / 1000 - time.time()) < 3600
 
 
 def zero_message_page(node, position):
@@ -63,12 +63,12 @@ def zero_message_page(node, position):
     for page in range(0, len(image), PAGE_SIZE):
         # A redb leaf page contains its type, the row count, the end offsets of the keys and values, then the keys.
         kind, count = struct.unpack_from("<BxH", image, page)
-        key = bytes(image[page + 4 + 8 * count:][:32])
+        key = bytes(image[page + 4 + 8 * count :][:32])
         # A message key starts with the queue id, followed by the timestamp in milliseconds.
         if kind == 1 and has_timestamp(key, 16):
             pages.setdefault(key, []).append(page)
     for page in pages[sorted(pages)[int(position * len(pages))]]:
-        image[page:page + PAGE_SIZE] = bytes(PAGE_SIZE)
+        image[page : page + PAGE_SIZE] = bytes(PAGE_SIZE)
     path.write_bytes(image)
 
 
@@ -82,7 +82,7 @@ def leaf_rows(node):
         ends = [page + end for end in (4 + 8 * count, *struct.unpack_from(f"<{2 * count}I", image, page + 4))]
         if ends == sorted(ends) and ends[-1] <= len(image):
             for row in range(count):
-                key, value = (image[ends[index]:ends[index + 1]] for index in (row, count + row))
+                key, value = (image[ends[index] : ends[index + 1]] for index in (row, count + row))
                 yield Row(key, value, ends[row], ends[count + row])
 
 
@@ -116,16 +116,26 @@ def flip_bits_in_large_payloads(node):
 
 
 def wait_for_member_file(node):
-    return wait_until("the `member` file is written", lambda: (node.data_dir / "member").exists()
-                      and (node.data_dir / "member").read_text().split()[1])
+    return wait_until(
+        "the `member` file is written",
+        lambda: (node.data_dir / "member").exists() and (node.data_dir / "member").read_text().split()[1],
+    )
 
 
 def wait_for_replacement(healthy, old_id):
-    wait_until("the replacement is complete", lambda: len(members(healthy)) == 3 and all(
-        member["role"] == "member" and member["node"] != old_id for member in members(healthy)), timeout=120)
+    wait_until(
+        "the replacement is complete",
+        lambda: (
+            len(members(healthy)) == 3
+            and all(member["role"] == "member" and member["node"] != old_id for member in members(healthy))
+        ),
+        timeout=120,
+    )
 
 
-@pytest.mark.parametrize("break_store", [destroy_store, restore_older_store, break_journal_sector, corrupt_identity_in_journal])
+@pytest.mark.parametrize(
+    "break_store", [destroy_store, restore_older_store, break_journal_sector, corrupt_identity_in_journal]
+)
 @pytest.mark.gate
 def test_member_with_unusable_store_is_replaced_automatically(cluster, break_store):
     healthy, other, victim = cluster.nodes
@@ -138,7 +148,9 @@ def test_member_with_unusable_store_is_replaced_automatically(cluster, break_sto
     assert (victim.data_dir / f"store.corrupt-{old_id}").is_dir()
     wait_for_replacement(healthy, old_id)
     other.kill()
-    received = victim.client("alice").expect(200, "POST", "/v1/queues/orders/leases", {"max_messages": 100, "wait_seconds": 15})
+    received = victim.client("alice").expect(
+        200, "POST", "/v1/queues/orders/leases", {"max_messages": 100, "wait_seconds": 15}
+    )
     assert sorted(message["body"] for message in received["messages"]) == sorted(bodies)
 
 
@@ -160,7 +172,9 @@ def check_delivery(node, path, bodies):
 
 
 def wait_for_rebuild(node, table):
-    wait_until(f"the corruption in {table} is detected", lambda: re.search(f"rebuilt a table.* table={table}", node.log()))
+    wait_until(
+        f"the corruption in {table} is detected", lambda: re.search(f"rebuilt a table.* table={table}", node.log())
+    )
 
 
 def test_flipped_bit_in_table_root_loses_no_message(cluster):
@@ -186,7 +200,7 @@ def test_zeroed_message_page_loses_no_message(cluster):
     bodies = [str(number) for number in range(800)]
     call(healthy, range(200, 202), "PUT", path, {})
     for start in range(0, len(bodies), 100):
-        send_to_all_replicas(healthy, path, bodies[start:start + 100])
+        send_to_all_replicas(healthy, path, bodies[start : start + 100])
     victim.stop()
     zero_message_page(victim, 7 / 8)
     wait_for_rebuild(victim.start(), "Messages")
@@ -195,7 +209,11 @@ def test_zeroed_message_page_loses_no_message(cluster):
 
 def test_flipped_bit_in_open_key_loses_no_message(cluster):
     healthy, _, victim = cluster.nodes
-    topic, path, bodies = "/v1/topics/news", "/v1/topics/news/subscriptions/reader", [str(number) for number in range(10)]
+    topic, path, bodies = (
+        "/v1/topics/news",
+        "/v1/topics/news/subscriptions/reader",
+        [str(number) for number in range(10)],
+    )
     for resource in (topic, path):
         call(healthy, range(200, 202), "PUT", resource, {})
     send_to_all_replicas(healthy, topic, bodies)
@@ -243,8 +261,13 @@ def test_cluster_does_not_bootstrap_again_when_all_stores_are_unusable(cluster):
     for node in cluster.nodes:
         node.spawn()
     for node, member in zip(cluster.nodes, old_ids):
-        wait_until("the node reports where it moved its store", lambda: node.status("/readyz") == 503
-                   and f"store.corrupt-{member}" in node.client().request("GET", "/readyz").text)
+        wait_until(
+            "the node reports where it moved its store",
+            lambda: (
+                node.status("/readyz") == 503
+                and f"store.corrupt-{member}" in node.client().request("GET", "/readyz").text
+            ),
+        )
 
 
 def test_recover_merges_intact_messages_from_two_corrupt_replicas(sandbox, cluster):
@@ -392,7 +415,9 @@ def test_corrupt_only_copy_is_deleted_by_its_logged_id_through_any_node(cluster)
     for message_id in logged_ids():
         assert "corrupt" in other.client("alice").expect(503, "GET", f"{path}/messages/{message_id}")["detail"]
         client.expect(204, "DELETE", f"{path}/messages/{message_id}")
-    assert [it["body"] for it in client.expect(200, "POST", f"{path}/leases", {"wait_seconds": 15})["messages"]] == ["kept"]
+    assert [it["body"] for it in client.expect(200, "POST", f"{path}/leases", {"wait_seconds": 15})["messages"]] == [
+        "kept"
+    ]
 
 
 @pytest.mark.gate

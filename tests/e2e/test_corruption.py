@@ -9,7 +9,9 @@ from harness import ROOT
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("options", ["--faults 25 --jobs 6", "--faults 50 --jobs 3 --single"], ids=["cluster", "single"])
+@pytest.mark.parametrize(
+    "options", ["--faults 25 --jobs 6", "--faults 50 --jobs 3 --single"], ids=["cluster", "single"]
+)
 def test_random_corruption_violates_no_invariant(pytestconfig, options):
     command = [sys.executable, ROOT / "tests/faults/corruption.py", pytestconfig.option.binary, "--seed", "411"]
     with subprocess.Popen([*command, *options.split()]) as campaign:

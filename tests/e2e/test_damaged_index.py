@@ -41,7 +41,7 @@ def create(node, *paths):
 def send(node, path, count, fields=lambda number: {}):
     messages = [{"body": str(number)} | fields(number) for number in range(count)]
     for start in range(0, count, 100):
-        call(node, "POST", f"{path}/messages", {"messages": messages[start:start + 100]})
+        call(node, "POST", f"{path}/messages", {"messages": messages[start : start + 100]})
     return {message["body"] for message in messages}
 
 
@@ -97,6 +97,7 @@ def wait_for_repair(node):
     def is_repaired():
         metrics = node.metrics("alice")
         return metrics.get("tertulia_store_repairs_total") and not [it for it in problems(node) if "corrupt " in it]
+
     wait_until("the page is repaired", is_repaired)
 
 
@@ -226,8 +227,12 @@ def test_loss_is_reported_until_it_is_cleared(sandbox):
         text = str(client.expect(200, "GET", path)["problems"])
         assert "tertulia cluster clear-losses" in text and "orders" not in text
 
-    env = {"TERTULIA_ENDPOINT": f"https://localhost:{other.port}", "TERTULIA_CA": str(other.ca_file),
-           "TERTULIA_TOKEN": other.tokens["alice"], "XDG_CONFIG_HOME": str(sandbox.directory / "profile")}
+    env = {
+        "TERTULIA_ENDPOINT": f"https://localhost:{other.port}",
+        "TERTULIA_CA": str(other.ca_file),
+        "TERTULIA_TOKEN": other.tokens["alice"],
+        "XDG_CONFIG_HOME": str(sandbox.directory / "profile"),
+    }
     subprocess.run([other.binary, "cluster", "clear-losses"], env=os.environ | env, check=True, timeout=60)
     holder.kill()
     holder.start()

@@ -21,7 +21,12 @@ def test_every_kind_of_new_user_gets_the_defaults(sandbox):
     alice, bob = node.register("alice"), node.register("bob")
     alice.expect(201, "POST", "/v1/users", {"username": "created", "password": PASSWORD})
     node.client().expect(201, "POST", "/registerUser?username=legacy&password=a+long+password")
-    alice.expect(204, "POST", "/v1/definitions/imports", {"definitions": {"users": [{"name": "imported", "quotas": {"queues": 7}}]}})
+    alice.expect(
+        204,
+        "POST",
+        "/v1/definitions/imports",
+        {"definitions": {"users": [{"name": "imported", "quotas": {"queues": 7}}]}},
+    )
     node.wait_for_metric("tertulia_oidc_keys", 1)
     node.bearer(issuer.sign("1", "carol")).expect(200, "GET", "/v1/users/me")
     expected = dict.fromkeys(["bob", "created", "legacy", "oidc.carol"], QUOTAS)
@@ -49,6 +54,7 @@ def test_request_quota_does_not_limit_the_imports_of_an_administrator(sandbox):
 
     def statuses():
         return {bob.request("POST", "/v1/definitions/imports", {"definitions": {}}).status for _ in range(20)}
+
     assert 429 in statuses()
     alice.expect(200, "PATCH", "/v1/users/bob", {"roles": ["admin"]})
     assert statuses() == {204}

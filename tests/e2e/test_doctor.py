@@ -14,8 +14,14 @@ from harness.proxy import Proxy
 def doctor(node, *args, wrapper=(), **settings):
     """Runs the command with the node's environment. Returns the exit code and each check's line, keyed by name."""
     env = node.environment() | {f"TERTULIA_{name}": str(value) for name, value in settings.items()}
-    result = subprocess.run([*wrapper, node.binary, "doctor", *args], env=env, cwd=node.sandbox.directory,
-                            capture_output=True, text=True, timeout=60)
+    result = subprocess.run(
+        [*wrapper, node.binary, "doctor", *args],
+        env=env,
+        cwd=node.sandbox.directory,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
     checks = {}
     for status, name, detail, fix in re.findall(r"^(\w+) +(.+?)  +(.*)\n(?: +fix: (.*)\n)?", result.stdout, re.M):
         assert bool(fix) == (status in ("warn", "FAIL")), result.stdout
@@ -34,7 +40,10 @@ def nodes(open_sandbox):
         nodes = sandbox.cluster().start().nodes
         nodes[0].register("alice")
         member_file = nodes[0].data_dir / "member"
-        wait_until("the member file lists both peers", lambda: member_file.exists() and len(member_file.read_text().splitlines()) == 3)
+        wait_until(
+            "the member file lists both peers",
+            lambda: member_file.exists() and len(member_file.read_text().splitlines()) == 3,
+        )
         yield nodes
 
 
@@ -85,8 +94,12 @@ def test_local_faults_fail(sandbox):
     code, checks = doctor(node, "--http-listen", "nowhere")
     assert code == 1 and checks["configuration"].startswith("FAIL http.listen"), checks
 
-    code, checks = doctor(node, wrapper=["sh", "-c", 'ulimit -n 100 && exec "$@"', "sh"], STORE__RESERVE_BYTES=1 << 60,
-                          CLUSTER__SEEDS=address(sandbox.allocate_ports()))
+    code, checks = doctor(
+        node,
+        wrapper=["sh", "-c", 'ulimit -n 100 && exec "$@"', "sh"],
+        STORE__RESERVE_BYTES=1 << 60,
+        CLUSTER__SEEDS=address(sandbox.allocate_ports()),
+    )
     failed = {name for name, line in checks.items() if line.startswith("FAIL")}
     assert (code, failed) == (1, {"open files", "free space", "bootstrap", "secret"}), checks
 

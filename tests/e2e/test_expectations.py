@@ -86,9 +86,13 @@ def curl(node, path, *flags):
 
 def run_shell(node, script, **options):
     """Runs a shell script in an environment where `tertulia` is logged in."""
-    env = os.environ | {"TERTULIA_ENDPOINT": f"https://localhost:{node.port}", "TERTULIA_CA": str(node.ca_file),
-                        "TERTULIA_TOKEN": node.tokens["victim"], "XDG_CONFIG_HOME": f"{node.data_dir}-profile",
-                        "PATH": f"{node.sandbox.directory}/bin:{os.environ['PATH']}"}
+    env = os.environ | {
+        "TERTULIA_ENDPOINT": f"https://localhost:{node.port}",
+        "TERTULIA_CA": str(node.ca_file),
+        "TERTULIA_TOKEN": node.tokens["victim"],
+        "XDG_CONFIG_HOME": f"{node.data_dir}-profile",
+        "PATH": f"{node.sandbox.directory}/bin:{os.environ['PATH']}",
+    }
     streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE} | options
     return subprocess.run(["bash", "-c", script], env=env, text=True, timeout=60, **streams)
 
@@ -243,8 +247,10 @@ def test_concurrent_reschedules_both_succeed_without_duplicating_the_message(nod
 
 def test_a_publish_that_matched_no_subscription_is_not_deduplicated(node):
     topic = Queue(node, "keyed", "/v1/topics/keyed")
+
     def outcome():
         return [(it["status"], it["matched_subscriptions"]) for it in topic.send("x", key="1")]
+
     assert outcome() == [("stored", 0)]
     early = Queue(node, "early", topic.path + "/subscriptions/early")
     assert outcome() == [("stored", 1)]
@@ -257,6 +263,7 @@ def test_a_publish_that_matched_no_subscription_is_not_deduplicated(node):
 def test_a_purge_clears_idempotency_keys(queue):
     def status():
         return queue.send("x", key="1")[0]["status"]
+
     assert [status(), status()] == ["stored", "duplicate"]
     queue.expect(200, "DELETE", "/messages")
     assert [status(), status()] == ["stored", "duplicate"]
@@ -286,12 +293,22 @@ def test_an_invalid_item_does_not_fail_the_rest_of_a_settlement(node, queue):
     done, kept = (message["receipt"] for message in queue.receive(max_messages=2))
     invalid = {
         "ack": ["", "a" * 5000, "\ud83d", None, 5, 10**400, {}, [kept], other.receive()[0]["receipt"]],
-        "extend": [kept, {"receipt": kept}, *({"receipt": kept, "lease_seconds": it} for it in (-1, 43201, 2**70, 10**400, 1.5, "1"))],
-        "release": [{}, None, *({"receipt": kept} | it for it in ({"outcome": "x"}, {"reason": {"a": [1]}}, {"lease_seconds": 1}))],
+        "extend": [
+            kept,
+            {"receipt": kept},
+            *({"receipt": kept, "lease_seconds": it} for it in (-1, 43201, 2**70, 10**400, 1.5, "1")),
+        ],
+        "release": [
+            {},
+            None,
+            *({"receipt": kept} | it for it in ({"outcome": "x"}, {"reason": {"a": [1]}}, {"lease_seconds": 1})),
+        ],
     }
     results = queue.expect(200, "POST", "/settlements", invalid | {"ack": [done, *invalid["ack"]]})["results"]
     assert results[0]["status"] == "done"
-    assert [(it["action"], it["status"]) for it in results[1:]] == [(action, "invalid") for action in invalid for _ in invalid[action]]
+    assert [(it["action"], it["status"]) for it in results[1:]] == [
+        (action, "invalid") for action in invalid for _ in invalid[action]
+    ]
     assert (results[-3]["receipt"], results[-3]["code"]) == (kept, "validation-failed")
     assert "release[2].outcome" in results[-3]["detail"]
     assert [(message["body"], message["state"]) for message in queue.browse()] == [("kept", "leased")]
@@ -320,7 +337,10 @@ def test_a_release_accepts_any_reason_and_delay(node, route):
 def test_head_has_no_body(node):
     for protocol in ("--http1.1", "--http2"):
         for path, status in (("/readyz", 200), ("/nothing", 404), ("/v1/queues", 401), ("/v1/sessions/current", 405)):
-            assert curl(node, path, protocol, "-I", "-o", "/dev/null", "-w", "%{http_code} %{size_download}") == f"{status} 0"
+            assert (
+                curl(node, path, protocol, "-I", "-o", "/dev/null", "-w", "%{http_code} %{size_download}")
+                == f"{status} 0"
+            )
 
 
 @pytest.mark.gate
@@ -332,10 +352,24 @@ def test_http2_advertises_its_stream_limit(node):
 
 def test_expect_100_continue_is_supported(node, queue):
     for protocol in ("--http1.1", "--http2"):
-        post = (queue.path + "/messages", protocol, "-H", "expect: 100-continue", "--expect100-timeout", "15", "-D", "-",
-                "-H", "content-type: application/json", "-d", '{"messages":[{"body":"x"}]}')
+        post = (
+            queue.path + "/messages",
+            protocol,
+            "-H",
+            "expect: 100-continue",
+            "--expect100-timeout",
+            "15",
+            "-D",
+            "-",
+            "-H",
+            "content-type: application/json",
+            "-d",
+            '{"messages":[{"body":"x"}]}',
+        )
+
         def statuses(*flags):
             return re.findall(r"(?m)^HTTP/\S+ (\d+)", curl(node, *post, *flags))
+
         assert statuses("-H", "authorization: " + node.authorization("victim")) == ["100", "201"]
         assert statuses()[-1] == "401"
 
@@ -363,7 +397,11 @@ def test_a_compressed_body_is_rejected_without_being_decoded(node, queue):
 
 @pytest.mark.gate
 def test_traceparent_is_allowed_by_cors_and_stored(node, queue):
-    preflight = {"origin": ORIGIN, "access-control-request-method": "POST", "access-control-request-headers": "traceparent"}
+    preflight = {
+        "origin": ORIGIN,
+        "access-control-request-method": "POST",
+        "access-control-request-headers": "traceparent",
+    }
     response = node.client().request("OPTIONS", queue.path + "/messages", headers=preflight)
     assert "traceparent" in response.headers["access-control-allow-headers"].lower()
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -376,7 +414,11 @@ def test_each_message_may_have_its_own_traceparent(node, queue):
     topic = Queue(node, "traced", "/v1/topics/traced")
     subscription = Queue(node, "all", "/v1/topics/traced/subscriptions/all")
     for target, source in (queue, queue), (topic, subscription):
-        messages = [{"body": "own", "traceparent": own, "dedup_id": "k"}, {"body": "none"}, {"body": "bad", "traceparent": "x"}]
+        messages = [
+            {"body": "own", "traceparent": own, "dedup_id": "k"},
+            {"body": "none"},
+            {"body": "bad", "traceparent": "x"},
+        ]
         target.expect(201, "POST", "/messages", {"messages": messages}, traceparent=header)
         assert target.send("own", traceparent=retried, dedup_id="k")[0]["status"] == "duplicate"
         traces = {message["body"]: message["traceparent"] for message in source.receive(max_messages=10)}
@@ -408,7 +450,12 @@ def test_failed_logins_lock_out_only_their_address(node):
     node.client().expect(201, "POST", "/v1/users", {"username": "guessed", "password": PASSWORD})
 
     def login(password, source):
-        return node.client(source=source).request("POST", "/v1/sessions", {"username": "guessed", "password": password}).status
+        return (
+            node.client(source=source)
+            .request("POST", "/v1/sessions", {"username": "guessed", "password": password})
+            .status
+        )
+
     wait_until("the attacker is rate limited", lambda: login("a wrong guess", "127.0.0.9") == 429)
     assert login(PASSWORD, "127.0.0.2") == 201
 
@@ -446,7 +493,11 @@ def test_lines_are_sent_in_batches(node, queue):
     assert 0 < node.metric_sum("tertulia_commits_total") - commits < 1000
     lines = '{"body":"a"}\n{"body":"b","delay_seconds":-1}\nnothing\n{"body":"c"}\n'
     result = run_shell(node, f"tertulia send {queue.name} --json-lines", stdin=None, input=lines)
-    assert (result.returncode, sorted(re.findall(r"line (\d)", result.stderr)), queue.stats()["ready"]) == (1, ["2", "3"], 5002)
+    assert (result.returncode, sorted(re.findall(r"line (\d)", result.stderr)), queue.stats()["ready"]) == (
+        1,
+        ["2", "3"],
+        5002,
+    )
     file = node.sandbox.directory / "lines"
     _, output = run_on_terminal(node, f"seq 300 >{file}; tertulia send {queue.name} --lines --file {file}")
     # Redraws are rate-limited and batch sizes vary, so no particular count is certain to appear.
@@ -463,7 +514,9 @@ def test_flags_may_precede_the_subcommand(node, queue):
 
 
 def test_a_second_broker_on_the_same_port_leaves_no_data_directory(node):
-    result = run_shell(node, f"cd $(mktemp -d); TERTULIA_HTTP__LISTEN=127.0.0.1:{node.port} tertulia; echo $?; ls -A; rmdir $PWD")
+    result = run_shell(
+        node, f"cd $(mktemp -d); TERTULIA_HTTP__LISTEN=127.0.0.1:{node.port} tertulia; echo $?; ls -A; rmdir $PWD"
+    )
     assert result.stdout == "1\n" and "stop the process that is using it" in result.stderr, result
 
 
@@ -487,8 +540,10 @@ def test_purge_and_delete_need_confirmation_on_a_terminal(node, queue):
 @pytest.mark.gate
 def test_names_are_completed_and_suggested(node):
     assert "did you mean victim?" in run_shell(node, "tertulia send vitcim x").stderr
-    script = ('. <(tertulia completions bash); COMP_WORDS=(tertulia send vic) COMP_CWORD=2;'
-                  '$(complete -p tertulia | grep -o "_tertulia\\w*") tertulia vic send; echo "${COMPREPLY[@]}"')
+    script = (
+        ". <(tertulia completions bash); COMP_WORDS=(tertulia send vic) COMP_CWORD=2;"
+        '$(complete -p tertulia | grep -o "_tertulia\\w*") tertulia vic send; echo "${COMPREPLY[@]}"'
+    )
     assert run_shell(node, script).stdout == "victim\n"
 
 
@@ -500,8 +555,11 @@ def test_login_works_after_a_restart_with_a_new_data_directory(sandbox, node):
         other = sandbox.node(port).start()
         other.client().expect(201, "POST", "/v1/users", {"username": "alice", "password": PASSWORD})
         (directory / "tertulia-data").symlink_to(other.data_dir)
-        result = run_shell(node, f"unset ${{!TERTULIA_@}}; cd {directory}; XDG_CONFIG_HOME={sandbox.directory} "
-                           f"tertulia login alice {flags} --password-file - <<<'{PASSWORD}'")
+        result = run_shell(
+            node,
+            f"unset ${{!TERTULIA_@}}; cd {directory}; XDG_CONFIG_HOME={sandbox.directory} "
+            f"tertulia login alice {flags} --password-file - <<<'{PASSWORD}'",
+        )
         other.kill()
         assert result.returncode == 0, result.stderr
 
@@ -513,6 +571,7 @@ def test_ack_defaults_to_the_last_message_printed_on_this_terminal(node, queue):
     def run(command, args="", **options):
         script = f"tertulia {command} {queue.name} {args}"
         return run_shell(node, script, stdin=terminal, stdout=terminal, **options).returncode
+
     assert [run("receive"), run("ack", start_new_session=True), run("ack", "</dev/null"), run("ack")] == [0, 2, 2, 0]
     assert [run("receive"), run("receive", "| cat"), run("ack")] == [0, 0, 2]
     remaining = queue.browse()
@@ -526,10 +585,13 @@ def test_the_cli_uses_plain_http_only_on_loopback(sandbox, node):
     plain = sandbox.node(HTTP__PLAIN_FROM="127.0.0.0/8,::1")
     flags = ["--data-dir", plain.settings.pop("DATA_DIR"), "--http-listen", plain.settings.pop("HTTP__LISTEN")]
     url = plain.spawn(args=flags).announced_url("/v1").removesuffix("/v1").replace("https://", "http://")
-    result = run_shell(node, f"""set -e; unset ${{!TERTULIA_@}}; export XDG_CONFIG_HOME={sandbox.directory}
+    result = run_shell(
+        node,
+        f"""set -e; unset ${{!TERTULIA_@}}; export XDG_CONFIG_HOME={sandbox.directory}
         tertulia user create alice --endpoint {url} --password-file - <<<'{PASSWORD}'
         tertulia login alice --endpoint {url} --password-file - <<<'{PASSWORD}'
-        tertulia queue create q; tertulia send q hello; tertulia receive q --ack --body""")
+        tertulia queue create q; tertulia send q hello; tertulia receive q --ack --body""",
+    )
     assert url.startswith("http://") and result.stdout.endswith("hello"), result
     rejected = run_shell(node, "tertulia queue list --endpoint http://broker.example:7420")
     assert rejected.returncode == 2 and "only for loopback hosts" in rejected.stderr, rejected

@@ -19,12 +19,20 @@ SUBSCRIBE, IMPORT = f"PUT {TOPIC}/subscriptions/sports", "POST /v1/definitions/i
 USAGE = 'send {"messages":[{"body":"..."}]}, or post one body as it is to `raw-messages`'
 
 # The words of serde and Rust, and the names of types, such as `SendRequest`.
-JARGON = re.compile(r"\b(map|sequence|struct|tuple|enum|variant|unit|identifier|floating point|expected|invalid (type|value|length)"
-                    r"|[iuf](8|16|32|64|size)|at line|[A-Z][a-z]+[A-Z]\w+)\b")
+JARGON = re.compile(
+    r"\b(map|sequence|struct|tuple|enum|variant|unit|identifier|floating point|expected|invalid (type|value|length)"
+    r"|[iuf](8|16|32|64|size)|at line|[A-Z][a-z]+[A-Z]\w+)\b"
+)
 # A value of each JSON type. No error may quote one, because it could be a password.
 SECRET = "73914"
-VALUES = {"string": f"x{SECRET}", "integer": int(SECRET), "number": float(f"{SECRET}.5"), "boolean": True,
-          "array": [f"x{SECRET}"], "object": {"key": f"x{SECRET}"}}
+VALUES = {
+    "string": f"x{SECRET}",
+    "integer": int(SECRET),
+    "number": float(f"{SECRET}.5"),
+    "boolean": True,
+    "array": [f"x{SECRET}"],
+    "object": {"key": f"x{SECRET}"},
+}
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +55,7 @@ def batch(**fields):
 def rejection(client, request, body):
     """Returns the only field error of a request such as `GET /v1/queues`."""
     problem = client.expect(422, *request.split(), json.dumps(body))
-    error, = problem["errors"]
+    (error,) = problem["errors"]
 
     assert problem["code"] == "validation-failed" and problem["detail"].endswith(error["message"])
     return error
@@ -61,11 +69,19 @@ UNKNOWN_FIELDS = [
     (RECEIVE, {"WaitTimeSeconds": 3}, "WaitTimeSeconds", "did you mean `wait_seconds`?"),
     (RECEIVE, {"no_ack": True}, "no_ack", "did you mean `auto_ack`?"),
     (RECEIVE, {"ack": True}, "ack", "did you mean `auto_ack`? If not, put `ack` inside `settlements`"),
-    (f"POST {QUEUE}/settlements", {"receipt": "r", "outcome": "failed"}, "receipt",
-     'the valid ones are `ack`, `extend` and `release`; send {"ack":["..."]}, {"release":[{"receipt":"..."}]} or '
-     '{"extend":[{"receipt":"...","lease_seconds":60}]}'),
-    (RECEIVE, {"a`, expected `b` at line 1": 1}, "a`, expected `b` at line 1",
-     "the valid ones are `max_messages`, `max_per_group`, `wait_seconds`, `lease_seconds`, `auto_ack`, `from` and `settlements`"),
+    (
+        f"POST {QUEUE}/settlements",
+        {"receipt": "r", "outcome": "failed"},
+        "receipt",
+        'the valid ones are `ack`, `extend` and `release`; send {"ack":["..."]}, {"release":[{"receipt":"..."}]} or '
+        '{"extend":[{"receipt":"...","lease_seconds":60}]}',
+    ),
+    (
+        RECEIVE,
+        {"a`, expected `b` at line 1": 1},
+        "a`, expected `b` at line 1",
+        "the valid ones are `max_messages`, `max_per_group`, `wait_seconds`, `lease_seconds`, `auto_ack`, `from` and `settlements`",
+    ),
     (SEND, {"body": "hi"}, "body", f"put `body` inside each item of `messages`; {USAGE}"),
     (SEND, {"MessageBody": "hi"}, "MessageBody", f"put `body` inside each item of `messages`; {USAGE}"),
     (SEND, {"message": "hi"}, "message", f"did you mean `messages`? If so, {USAGE}"),
@@ -116,8 +132,12 @@ WRONG_VALUES = [
     (SEND, [{"body": "hi"}], "", f"the request body must be an object, not an array; {USAGE}"),
     (SEND, {}, "messages", f"this field is required; {USAGE}"),
     (SEND, {"messages": ["hi"]}, "messages[0]", f"must be an object, not a string; {USAGE}"),
-    (SEND, batch(body={"order": 42}), "messages[0].body",
-     "must be a string, not an object; to send JSON, serialize it to a string first"),
+    (
+        SEND,
+        batch(body={"order": 42}),
+        "messages[0].body",
+        "must be a string, not an object; to send JSON, serialize it to a string first",
+    ),
     (SEND, batch(attributes={"count": 1}), "messages[0].attributes.count", "must be a string, not a number"),
     (RECEIVE, {"max_messages": "3"}, "max_messages", "must be an integer, not a string; remove the quotes"),
     (RECEIVE, {"max_messages": 1.5}, "max_messages", "must be an integer, without a fraction"),
@@ -127,11 +147,25 @@ WRONG_VALUES = [
     (RECEIVE, {"from": "DEAD"}, "from", "unsupported value; did you mean `dead`?"),
     (RECEIVE, {"from": 1}, "from", "must be a string; the valid ones are `ready` and `dead`"),
     (f"PUT {QUEUE}", {"ordering": "fifo"}, "ordering", "unsupported value; did you mean `group`?"),
-    (f"PUT {QUEUE}", {"ordering": "random"}, "ordering", "unsupported value; the valid ones are `best_effort`, `group` and `fair`"),
-    (f"PUT {QUEUE}/grants/bob", {"permissions": "send"}, "permissions",
-     "must be an array, not a string; put even a single item in square brackets"),
+    (
+        f"PUT {QUEUE}",
+        {"ordering": "random"},
+        "ordering",
+        "unsupported value; the valid ones are `best_effort`, `group` and `fair`",
+    ),
+    (
+        f"PUT {QUEUE}/grants/bob",
+        {"permissions": "send"},
+        "permissions",
+        "must be an array, not a string; put even a single item in square brackets",
+    ),
     (f"{SEND}?durability=quorom", batch(), "query.durability", "unsupported value; did you mean `quorum`?"),
-    (f"{SEND}?durability=fast", batch(), "query.durability", "unsupported value; the valid ones are `quorum` and `all`"),
+    (
+        f"{SEND}?durability=fast",
+        batch(),
+        "query.durability",
+        "unsupported value; the valid ones are `quorum` and `all`",
+    ),
     (IMPORT, {"definitions": {"users": [1]}}, "definitions.users[0]", "must be an object, not a number"),
     (IMPORT, {"definitions": {"users": [[]]}}, "definitions.users[0]", "must be an object"),
 ]
@@ -139,7 +173,11 @@ WRONG_VALUES = [
 
 def test_unknown_field_names_the_right_one(client):
     for request, body, field, remedy in UNKNOWN_FIELDS:
-        assert rejection(client, request, body) == {"field": field, "code": "unknown", "message": f"unknown field; {remedy}"}
+        assert rejection(client, request, body) == {
+            "field": field,
+            "code": "unknown",
+            "message": f"unknown field; {remedy}",
+        }
 
 
 def test_unknown_parameter_names_the_right_one(client):
@@ -163,7 +201,9 @@ def test_name_that_resembles_none_gets_a_bounded_list(client):
     for name in ["retry_policy", "lease_seconds" * 2_000]:
         error = rejection(client, f"PUT {QUEUE}", {name: 1})
 
-        assert re.fullmatch(r"unknown field; the valid ones are `lease_seconds`, .* and \d+ more; see /docs/", error["message"])
+        assert re.fullmatch(
+            r"unknown field; the valid ones are `lease_seconds`, .* and \d+ more; see /docs/", error["message"]
+        )
         assert len(error["field"]) < 250
 
 
@@ -195,7 +235,7 @@ def read_text_frame(socket):
     while True:
         kind, length = socket.read(2)
         if length == 126:
-            length, = struct.unpack(">H", socket.read(2))
+            (length,) = struct.unpack(">H", socket.read(2))
 
         payload = socket.read(length)
         if kind == 0x81:
@@ -203,7 +243,10 @@ def read_text_frame(socket):
 
 
 def test_websocket_frames_get_the_same_answers(node):
-    with streams.open_stream(node, streams.WEBSOCKET, node.authorization("alice")) as socket, socket.makefile("rb") as reader:
+    with (
+        streams.open_stream(node, streams.WEBSOCKET, node.authorization("alice")) as socket,
+        socket.makefile("rb") as reader,
+    ):
         for frame, detail in [
             ({"op": "subcribe"}, "op: unknown operation; did you mean `subscribe`?"),
             ({"op": "subscribe", "prefetch": 1}, "prefetch: unknown field; did you mean `credit`?"),
@@ -215,9 +258,11 @@ def test_websocket_frames_get_the_same_answers(node):
 
 
 def test_wrong_method_names_the_right_requests(client):
-    for request, alternative in [("POST /v1/queues", "`PUT /v1/queues/{queue}` (put_queue)"),
-                                 (f"POST {QUEUE}", "`POST /v1/queues/{queue}/messages` (send_messages)"),
-                                 (f"GET {QUEUE}/leases", "`POST /v1/queues/{queue}/leases` (receive_messages)")]:
+    for request, alternative in [
+        ("POST /v1/queues", "`PUT /v1/queues/{queue}` (put_queue)"),
+        (f"POST {QUEUE}", "`POST /v1/queues/{queue}/messages` (send_messages)"),
+        (f"GET {QUEUE}/leases", "`POST /v1/queues/{queue}/leases` (receive_messages)"),
+    ]:
         assert alternative in client.expect(405, *request.split())["detail"]
 
 
@@ -227,8 +272,10 @@ def test_wrong_type_for_an_object_lists_its_fields(client):
 
 
 def test_syntax_errors_say_where_to_look(client):
-    for body, remedy in [('{"messages":[{"body":text}]}', "check the quotes and commas near line 1, column 23"),
-                         ('{"messages":[', "it ends before a closing quote or bracket")]:
+    for body, remedy in [
+        ('{"messages":[{"body":text}]}', "check the quotes and commas near line 1, column 23"),
+        ('{"messages":[', "it ends before a closing quote or bracket"),
+    ]:
         problem = client.expect(400, *SEND.split(), body)
         assert problem["detail"] == f"the request body is not valid JSON: {remedy}; {USAGE}"
 
@@ -258,8 +305,11 @@ def mistakes(document, schema):
 def test_no_error_uses_jargon_or_quotes_a_value(client):
     document = client.expect(200, "GET", "/openapi.json")
     # Subscriptions repeat many operations of queues. A PATCH is parsed differently from a PUT.
-    distinct = {(operation.method, json.dumps(operation.schema)): operation
-                for operation in reversed(operations(document)) if operation.schema}
+    distinct = {
+        (operation.method, json.dumps(operation.schema)): operation
+        for operation in reversed(operations(document))
+        if operation.schema
+    }
     assert len(distinct) > 25
 
     for operation in distinct.values():
@@ -275,7 +325,11 @@ def test_no_error_uses_jargon_or_quotes_a_value(client):
                 errors = [response.json["detail"]]
 
             for error in errors:
-                assert not JARGON.search(error) and SECRET not in error and "…" not in error, (operation.id, body, error)
+                assert not JARGON.search(error) and SECRET not in error and "…" not in error, (
+                    operation.id,
+                    body,
+                    error,
+                )
 
 
 def open_url(url, ca_file):

@@ -14,8 +14,10 @@ SCRIPT = ROOT / "openapi/clients/run.sh"
 TIMEOUT_SECONDS = 1200
 # The others need Java for their generator, or .NET.
 GATE_CLIENTS = {"python", "typescript", "hey_api", "orval"}
-CLIENTS = [pytest.param(name, marks=[pytest.mark.gate] * (name in GATE_CLIENTS))
-           for name in re.findall(r"^check_(\w+)\(\)", SCRIPT.read_text(), re.M)]
+CLIENTS = [
+    pytest.param(name, marks=[pytest.mark.gate] * (name in GATE_CLIENTS))
+    for name in re.findall(r"^check_(\w+)\(\)", SCRIPT.read_text(), re.M)
+]
 
 
 @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
@@ -49,7 +51,9 @@ def test_spellings_of_generated_clients_mean_the_same(client):
     client.expect(422, "POST", "/v1/queues/orders/messages", {"messages": [{"body": "x", "attributes": ["a"]}]})
 
     # Go, Java and C# send null for a missing body.
-    [message] = client.expect(200, "POST", "/v1/queues/orders/leases", b"null", {"content-type": "application/json"})["messages"]
+    [message] = client.expect(200, "POST", "/v1/queues/orders/leases", b"null", {"content-type": "application/json"})[
+        "messages"
+    ]
     assert message["attributes"] == {}
 
     # Ruby has its own format for times.

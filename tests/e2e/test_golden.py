@@ -65,10 +65,14 @@ def explained(version):
         yield
     except Exception as error:
         if is_released(version):
-            error.add_note(f"Version {version} is released, so its golden files must stay readable. Never regenerate them.")
+            error.add_note(
+                f"Version {version} is released, so its golden files must stay readable. Never regenerate them."
+            )
         else:
-            error.add_note(f"Version {version} is not released yet. If you have changed a format on purpose, regenerate its "
-                           "golden files with `cargo build && tests/golden/create.py target/debug/tertulia`.")
+            error.add_note(
+                f"Version {version} is not released yet. If you have changed a format on purpose, regenerate its "
+                "golden files with `cargo build && tests/golden/create.py target/debug/tertulia`."
+            )
         raise
 
 
@@ -106,7 +110,9 @@ def check_data_directories(sandbox, version, deployment):
             before, path = bodies(call, source), f"{source}/leases/{lease['receipt']}"
             assert call("PATCH", path, {"lease_seconds": 600})["fencing_token"] == lease["fencing_token"]
             call("DELETE", path)
-            resent = call("POST", f"{source.partition('/subscriptions')[0]}/messages", {"messages": [expected["keyed_message"]]})
+            resent = call(
+                "POST", f"{source.partition('/subscriptions')[0]}/messages", {"messages": [expected["keyed_message"]]}
+            )
             assert resent["results"][0]["status"] == "duplicate"
             wait_for_value(source, lambda: bodies(call, source), [it for it in before if it != lease["body"]])
         check_new_writes(call, name)
@@ -124,7 +130,9 @@ def test_backup_is_restorable(sandbox, version):
     token = node.tokens["root"]
 
     with explained(version):
-        report = json.loads(run(node, token, "backup", "restore", GOLDEN / version / "cluster.backup", "--output", "json"))
+        report = json.loads(
+            run(node, token, "backup", "restore", GOLDEN / version / "cluster.backup", "--output", "json")
+        )
         for command in report["resume_commands"]:
             run(node, token, *command.split()[1:])
 

@@ -86,7 +86,9 @@ def run_blocks(sandbox, commands):
 
 
 @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
-@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.gate) if name in READMES else name for name in GUIDES])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.gate) if name in READMES else name for name in GUIDES]
+)
 def test_guide_output_matches(sandbox, name):
     text = remap_ports((ROOT / name).read_text(), sandbox.first_port)
     blocks = list(BLOCK.finditer(text))
@@ -96,7 +98,8 @@ def test_guide_output_matches(sandbox, name):
     for block, output in zip(blocks, outputs + ["(not reached)"] * len(blocks)):
         expected, line = block[2] or "", text.count("\n", 0, block.start()) + 1
         assert re.fullmatch(".*".join(map(re.escape, expected.split("…"))), output), (
-            f"{name}:{line}: expected the block to print\n{expected}but it printed\n{output[:2000]}")
+            f"{name}:{line}: expected the block to print\n{expected}but it printed\n{output[:2000]}"
+        )
 
 
 def anchors(path):

@@ -31,7 +31,9 @@ def add_admin_and_queue(node):
 
 
 def send(node, count, body="x", queue="q", **fields):
-    return node.admin.expect(201, "POST", f"/v1/queues/{queue}/messages", {"messages": [{"body": body} | fields] * count})
+    return node.admin.expect(
+        201, "POST", f"/v1/queues/{queue}/messages", {"messages": [{"body": body} | fields] * count}
+    )
 
 
 def receive(node, **options):
@@ -151,40 +153,56 @@ def test_repeated_errors_are_logged_with_a_count_and_probes_are_not_logged(node)
 def test_a_killed_node_causes_one_warning_per_peer_and_shows_in_the_metrics(nodes):
     first, second, third = nodes
     send(first, 3)
+
     def total(name, nodes):
         return sum(node.metrics()[name] for node in nodes)
-    wait_until("each message is counted once",
-               lambda: total('tertulia_messages{state="ready"}', (first, second, third)) == 3)
+
+    wait_until(
+        "each message is counted once", lambda: total('tertulia_messages{state="ready"}', (first, second, third)) == 3
+    )
     log_offsets = [len(node.log()) for node in (first, second)]
     third.kill()
-    wait_until("the queue is reported as under-replicated",
-               lambda: [node.metrics()["tertulia_queues_under_replicated"] for node in (first, second)] == [1, 1])
+    wait_until(
+        "the queue is reported as under-replicated",
+        lambda: [node.metrics()["tertulia_queues_under_replicated"] for node in (first, second)] == [1, 1],
+    )
     for node, offset in zip((first, second), log_offsets):
-        wait_until("the killed node is reported as dead",
-                   lambda: "dead" in [it["state"] for it in node.admin.expect(200, "GET", "/v1/cluster")["members"]])
+        wait_until(
+            "the killed node is reported as dead",
+            lambda: "dead" in [it["state"] for it in node.admin.expect(200, "GET", "/v1/cluster")["members"]],
+        )
         # The warning is logged on the next connection attempt, after a backoff.
-        wait_until("a warning is logged",
-                   lambda: re.search(f"failed to connect to peer.*:{third.port + 1}: Connection refused", node.log()))
+        wait_until(
+            "a warning is logged",
+            lambda: re.search(f"failed to connect to peer.*:{third.port + 1}: Connection refused", node.log()),
+        )
         lines = [line for line in node.log()[offset:].splitlines() if "failed to connect to peer" in line]
         # An attempt made while the process is exiting fails with a different error, which is logged separately.
         refused = sum("Connection refused" in line for line in lines)
         assert refused <= 1 and len(lines) - refused <= 1, lines
-    wait_until("the remaining nodes count all messages",
-               lambda: total('tertulia_messages{state="ready"}', (first, second)) == 3)
+    wait_until(
+        "the remaining nodes count all messages",
+        lambda: total('tertulia_messages{state="ready"}', (first, second)) == 3,
+    )
 
 
 def test_every_node_counts_each_message_once_across_a_restart_and_a_kill(nodes):
     first, second, third = nodes
     names = [f"q{n}" for n in range(12)]
-    wait_until("each node has queried the others",
-               lambda: all(len(node.admin.expect(200, "GET", "/v1/stats/history")["samples"]) > 1 for node in nodes))
+    wait_until(
+        "each node has queried the others",
+        lambda: all(len(node.admin.expect(200, "GET", "/v1/stats/history")["samples"]) > 1 for node in nodes),
+    )
     for count, name in enumerate(names, 1):
         first.admin.expect(201, "PUT", f"/v1/queues/{name}", {})
         send(second, count, queue=name)
+
     def stats(node):
         return node.admin.expect(200, "GET", "/v1/stats?sort=ready&limit=12")["items"]
+
     def ready_counts(node):
         return [(it["name"], it["ready"]) for it in stats(node)]
+
     expected = [(name, count) for count, name in enumerate(names, 1)][::-1]
     wait_until("each node has the stats of all queues", lambda: all(ready_counts(node) == expected for node in nodes))
     with contextlib.closing(third.admin.send("GET", "/v1/events")) as connection:
@@ -197,10 +215,14 @@ def test_every_node_counts_each_message_once_across_a_restart_and_a_kill(nodes):
     second.kill()
     for name in names:
         send(first, 1, queue=name)
-    wait_until("the remaining nodes have taken over",
-               lambda: ready_counts(first) == [(name, count + 1) for name, count in expected])
+    wait_until(
+        "the remaining nodes have taken over",
+        lambda: ready_counts(first) == [(name, count + 1) for name, count in expected],
+    )
+
     def samples():
         return first.admin.expect(200, "GET", "/v1/stats/history")["samples"]
+
     wait_until("the history includes the new messages", lambda: samples()[-1]["ready"] == 90)
     # The rates may miss messages that arrive just before a replica takes over, but never count a message twice.
     arrived = round(10 * sum(sample["in_per_second"] for sample in samples()))
@@ -224,15 +246,19 @@ def test_queue_metrics_respect_permissions_and_are_bounded(node, client):
     # After a restart, the metrics must include queues that no client has used yet.
     node.kill()
     node.start()
+
     def visible_queues(user):
         return {name.split('"')[1] for name in node.metrics(user) if "queue=" in name}
+
     wait_until("all queues are counted", lambda: node.metrics("alice")["tertulia_queues_left_out"] == 6)
     assert (len(visible_queues("alice")), visible_queues("bob"), visible_queues(None)) == (200, {"small-0"}, set())
     states, metrics = ("ready", "leased", "delayed", "dead"), node.metrics("alice")
     assert [metrics[f'tertulia_queue_messages{{queue="q",state="{state}"}}'] for state in states] == [3, 3, 2, 1]
     assert [node.metrics()[f'tertulia_messages{{state="{state}"}}'] for state in states] == [208, 3, 2, 1]
-    wait_until("the age of the oldest message is reported",
-               lambda: 0 < node.metrics("alice")['tertulia_queue_oldest_age_seconds{queue="q"}'] < time.time() - sent_at + 1)
+    wait_until(
+        "the age of the oldest message is reported",
+        lambda: 0 < node.metrics("alice")['tertulia_queue_oldest_age_seconds{queue="q"}'] < time.time() - sent_at + 1,
+    )
 
 
 @pytest.mark.gate
@@ -256,7 +282,7 @@ def test_a_node_runs_as_any_user_on_a_group_volume_with_a_read_only_root(sandbox
     os.mkdir(node.data_dir)
     os.chown(node.data_dir, 0, 10_001)
     os.chmod(node.data_dir, 0o2775)
-    mounts = f"mount --bind {node.data_dir} {node.data_dir} && mount -o remount,bind,ro / && exec \"$@\""
+    mounts = f'mount --bind {node.data_dir} {node.data_dir} && mount -o remount,bind,ro / && exec "$@"'
     user = ["setpriv", "--reuid=1000680000", "--regid=0", "--groups=10001"]
     wrapper = [shutil.which("unshare"), "--mount", "sh", "-c", mounts, "-", shutil.which(user[0]), *user[1:]]
     send(add_admin_and_queue(node.start(wrapper=wrapper)), 1)
@@ -270,13 +296,20 @@ def test_a_node_runs_as_any_user_on_a_group_volume_with_a_read_only_root(sandbox
 def test_concurrent_logins_and_large_sends_fit_in_a_256_mb_container(sandbox):
     # The node reads its memory limit from the cgroup file. The limit is not enforced here, so the test checks the peak.
     node = add_admin_and_queue(sandbox.node().start(wrapper=memory_limit_wrapper(256_000_000)))
+
     def post(path, body):
         return node.admin.request("POST", f"/v1/queues/q/{path}", body).status
+
     with ThreadPoolExecutor(40) as pool:
+
         def produce():
-            return [post("messages", {"messages": [{"body": "x" * size}] * 100}) for size in [4_000, 10_000, 30_000] * 4]
+            return [
+                post("messages", {"messages": [{"body": "x" * size}] * 100}) for size in [4_000, 10_000, 30_000] * 4
+            ]
+
         def consume():
             return [post("leases", {"max_messages": 100, "auto_ack": True}) for _ in range(25)]
+
         load = [pool.submit(work) for work in [produce] * 24 + [consume] * 4]
         logins = collections.Counter(pool.map(log_in_status, [node] * 16))
         statuses = collections.Counter(status for future in load for status in future.result())
@@ -287,7 +320,9 @@ def test_concurrent_logins_and_large_sends_fit_in_a_256_mb_container(sandbox):
     # A page of large messages must also fit in the user's reduced share of memory.
     node.admin.expect(200, "DELETE", "/v1/queues/q/messages")
     [send(node, 1, "x" * 1_000_000) for _ in range(10)]
-    assert node.admin.expect(200, "GET", "/v1/queues/q/messages?include=body")["items"] and receive(node, max_messages=100)
+    assert node.admin.expect(200, "GET", "/v1/queues/q/messages?include=body")["items"] and receive(
+        node, max_messages=100
+    )
     peak = node.memory("VmHWM")
     print(f"  peak memory: {peak / 1e6:.0f} MB; logins: {dict(logins)}; load: {dict(statuses)}")
     assert peak < 256e6
@@ -298,7 +333,9 @@ def test_a_deleted_or_demoted_first_administrator_is_not_restored(sandbox):
     file.write_text(PASSWORD)
     node = sandbox.node(AUTH__ADMIN_USERNAME="root", AUTH__ADMIN_PASSWORD_FILE=file).start()
     node.register("alice")
-    node.client().expect(200, "PATCH", "/v1/users/alice", {"roles": ["admin"]}, {"authorization": basic_auth("root", PASSWORD)})
+    node.client().expect(
+        200, "PATCH", "/v1/users/alice", {"roles": ["admin"]}, {"authorization": basic_auth("root", PASSWORD)}
+    )
     node.admin.expect(200, "PATCH", "/v1/users/root", {"roles": []})
     node.stop()
     assert node.start().admin.expect(200, "GET", "/v1/users/root")["roles"] == []
@@ -354,14 +391,19 @@ def start_haproxy(sandbox, nodes):
     ports = dict(zip(("7500", "7520", "7530", "7540"), (port, *(node.port for node in nodes))))
     config = (ROOT / "cluster/haproxy.cfg").read_text().replace("./ca.pem", str(nodes[0].ca_file))
     (directory / "haproxy.cfg").write_text(re.sub(r":(75\d0)", lambda match: f":{ports[match[1]]}", config))
-    subprocess.run("openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=localhost "
-                   "-addext subjectAltName=DNS:localhost -keyout lb.key -out lb.crt 2>/dev/null && cat lb.crt lb.key >lb.pem",
-                   shell=True, cwd=directory, check=True)
+    subprocess.run(
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=localhost "
+        "-addext subjectAltName=DNS:localhost -keyout lb.key -out lb.crt 2>/dev/null && cat lb.crt lb.key >lb.pem",
+        shell=True,
+        cwd=directory,
+        check=True,
+    )
     sandbox.spawn("haproxy", ["haproxy", "-f", "haproxy.cfg"])
 
     def is_listening():
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
+
     wait_until("HAProxy is listening", is_listening)
     return port, directory / "lb.crt"
 
@@ -398,9 +440,16 @@ def test_a_rolling_restart_behind_haproxy_fails_no_request(sandbox):
         finally:
             stop.set()
         [future.result() for future in futures]
-    print(f"  {3 * RESTART_ROUNDS} restarts, {len(sent)} sends, {len(settled)} acknowledgments, {len(failed)} requests failed")
+    print(
+        f"  {3 * RESTART_ROUNDS} restarts, {len(sent)} sends, {len(settled)} acknowledgments, {len(failed)} requests failed"
+    )
     assert failed == []
     assert [id for id, count in collections.Counter(settled).items() if count > 1] == []
+
     def remaining():
-        return sum(nodes[0].admin.expect(200, "GET", "/v1/queues/q")["stats"][it] for it in ("ready", "leased", "delayed", "retrying"))
+        return sum(
+            nodes[0].admin.expect(200, "GET", "/v1/queues/q")["stats"][it]
+            for it in ("ready", "leased", "delayed", "retrying")
+        )
+
     wait_until("no message is lost", lambda: settled and remaining() == len(sent) - len(settled))

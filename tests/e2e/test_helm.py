@@ -23,7 +23,8 @@ BASE_VALUES = {
 MESSAGES = {"one tea", "two coffees"}
 # What a client sees while a pod is not ready, or the layout is changing.
 TRANSIENT_ERRORS = re.compile(
-    r"\((not-enough-replicas|not-ready|starting|overloaded|layout-change-in-progress), |check that the broker is running")
+    r"\((not-enough-replicas|not-ready|starting|overloaded|layout-change-in-progress), |check that the broker is running"
+)
 
 
 class Release:
@@ -60,12 +61,17 @@ class Release:
 
     def wait_for_rollout(self):
         """Waits as `kubectl rollout status` does, and checks that the readiness is current."""
+
         def is_complete():
             current = self.kubernetes.get(f"{APPS}/statefulsets/{self.name}")
             status, pods = current["status"], self.kubernetes.pods.values()
             counts = {len(pods), status["replicas"], status.get("readyReplicas"), status.get("updatedReplicas")}
-            return (status.get("observedGeneration") == current["metadata"]["generation"]
-                    and counts == {current["spec"]["replicas"]} and all(pod.is_ready for pod in pods))
+            return (
+                status.get("observedGeneration") == current["metadata"]["generation"]
+                and counts == {current["spec"]["replicas"]}
+                and all(pod.is_ready for pod in pods)
+            )
+
         self.kubernetes.wait_until("the rollout is complete", is_complete)
 
     def tertulia(self, *args):
@@ -76,6 +82,7 @@ class Release:
             nonlocal result
             result = self.pod(0).exec(*args, TERTULIA_PASSWORD=PASSWORD)
             return result.returncode == 0 or not TRANSIENT_ERRORS.search(result.stderr)
+
         self.kubernetes.wait_until(lambda: result, has_finished)
         return succeeded(result)
 
@@ -96,18 +103,29 @@ class Release:
 
         A pod can be ready before it has reached every peer, and before the layout has its zone, so this waits for both.
         """
+
         def has_members():
             # The command prints the status even if it fails because the cluster is unhealthy.
             status = json.loads(self.pod(0).exec("cluster", "status", "--output", "json").stdout or "{}")
             members = [member for member in status.get("members", []) if member["role"] != "non_member"]
             self.members = sorted(members, key=lambda member: member.get("address") or "")
-            found = [((it.get("address") or "").partition(".")[0], it["role"], it["state"], it["zone"]) for it in self.members]
-            return found == [(f"{self.name}-{ordinal}", "member", "alive", ZONES[ordinal % len(ZONES)]) for ordinal in range(count)]
+            found = [
+                ((it.get("address") or "").partition(".")[0], it["role"], it["state"], it["zone"])
+                for it in self.members
+            ]
+            return found == [
+                (f"{self.name}-{ordinal}", "member", "alive", ZONES[ordinal % len(ZONES)]) for ordinal in range(count)
+            ]
+
         self.kubernetes.wait_until(lambda: f"{count} members: {self.members}", has_members)
 
         # Browsing reads one replica, which may still be catching up.
         def bodies():
-            return {message["body"] for message in json.loads(self.tertulia("browse", "orders", "--output", "json"))["items"]}
+            return {
+                message["body"]
+                for message in json.loads(self.tertulia("browse", "orders", "--output", "json"))["items"]
+            }
+
         self.kubernetes.wait_until("the messages are listed", lambda: bodies() == MESSAGES)
 
     def replace_volume(self, ordinal):
@@ -120,6 +138,7 @@ class Release:
             pod = self.pod(ordinal)
             response = pod and pod.address != address and pod.get("readinessProbe")
             return response and response.code == "not-a-member" and response.json["node"]
+
         return old, self.kubernetes.wait_until("the new pod finds the cluster", new_id)
 
 
@@ -141,33 +160,53 @@ def release(kubernetes):
     return Release(kubernetes, "tertulia")
 
 
-@pytest.mark.parametrize(("values", "reason"), [
-    ({"image": {}}, "no image is published"),
-    ({"replica": 5}, "replica"),
-    ({"settings": {"cluster": {"join": "a:7421"}}}, "join"),
-    ({"podMonitor": {"enabled": True, "caSecret": "ca"}}, "apiKeySecret"),
-])
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ({"image": {}}, "no image is published"),
+        ({"replica": 5}, "replica"),
+        ({"settings": {"cluster": {"join": "a:7421"}}}, "join"),
+        ({"podMonitor": {"enabled": True, "caSecret": "ca"}}, "apiKeySecret"),
+    ],
+)
 def test_invalid_values_are_rejected(release, values, reason):
     release.expect_failure(reason, "template", **values)
 
 
 def test_optional_values_are_rendered(kubernetes, release):
     values = {
-        "replicas": 2, "zones": ["hall-1"], "zoneLabel": "", "updateStrategy": "OnDelete",
-        "image": BASE_VALUES["image"] | {"pullSecrets": ["registry"]}, "service": {"type": "LoadBalancer"},
-        "storage": {"className": "ssd"}, "spread": {"machines": "preferred", "zones": "required"},
+        "replicas": 2,
+        "zones": ["hall-1"],
+        "zoneLabel": "",
+        "updateStrategy": "OnDelete",
+        "image": BASE_VALUES["image"] | {"pullSecrets": ["registry"]},
+        "service": {"type": "LoadBalancer"},
+        "storage": {"className": "ssd"},
+        "spread": {"machines": "preferred", "zones": "required"},
         "podMonitor": {"enabled": True, "caSecret": "ca", "apiKeySecret": "key", "labels": {"release": "prometheus"}},
-        "nodeSelector": {"disk": "ssd"}, "tolerations": [{"operator": "Exists"}], "priorityClassName": "high",
-        "extraVolumes": [{"name": "ca", "configMap": {"name": "ca"}}], "extraVolumeMounts": [{"name": "ca", "mountPath": "/ca"}],
-        "settings": {"store": {"cache_bytes": 1 << 26}, "auth": {"oidc": {"audience": "a"}}, "webhooks": {"allow": ["a", "b"]}},
+        "nodeSelector": {"disk": "ssd"},
+        "tolerations": [{"operator": "Exists"}],
+        "priorityClassName": "high",
+        "extraVolumes": [{"name": "ca", "configMap": {"name": "ca"}}],
+        "extraVolumeMounts": [{"name": "ca", "mountPath": "/ca"}],
+        "settings": {
+            "store": {"cache_bytes": 1 << 26},
+            "auth": {"oidc": {"audience": "a"}},
+            "webhooks": {"allow": ["a", "b"]},
+        },
     }
     objects = {it["kind"]: it for it in yaml.safe_load_all(succeeded(release.helm("template", **values)))}
     kubernetes.api.expect(201, "POST", f"{APPS}/statefulsets?dryRun=All&fieldValidation=Strict", objects["StatefulSet"])
     pod = objects["StatefulSet"]["spec"]["template"]
     env = {variable["name"]: variable.get("value") for variable in pod["spec"]["containers"][0]["env"]}
-    assert env.items() >= {
-        "TERTULIA_STORE__CACHE_BYTES": "67108864", "TERTULIA_AUTH__OIDC__AUDIENCE": "a", "TERTULIA_WEBHOOKS__ALLOW": "a,b",
-    }.items()
+    assert (
+        env.items()
+        >= {
+            "TERTULIA_STORE__CACHE_BYTES": "67108864",
+            "TERTULIA_AUTH__OIDC__AUDIENCE": "a",
+            "TERTULIA_WEBHOOKS__ALLOW": "a,b",
+        }.items()
+    )
     assert pod["spec"]["terminationGracePeriodSeconds"] == 20
     assert ['zone = "hall-1"' in text for text in objects["ConfigMap"]["data"].values()] == [True, False]
     assert objects["PodMonitor"]["spec"]["selector"]["matchLabels"] == pod["metadata"]["labels"]
@@ -191,8 +230,10 @@ def test_only_one_pod_can_be_evicted(kubernetes, release):
         return kubernetes.api.request("POST", f"{CORE}/pods/{name}/eviction", eviction).status
 
     address = release.pod(1).address
-    kubernetes.wait_until("the first eviction is allowed",
-                          lambda: all(pod.is_ready for pod in kubernetes.pods.values()) and evict("tertulia-1") == 201)
+    kubernetes.wait_until(
+        "the first eviction is allowed",
+        lambda: all(pod.is_ready for pod in kubernetes.pods.values()) and evict("tertulia-1") == 201,
+    )
     assert evict("tertulia-2") == 429
     kubernetes.wait_until("the pod is gone", lambda: address not in release.addresses())
     release.wait_for_rollout()
@@ -225,19 +266,25 @@ def test_scaling_down_requires_a_drain(kubernetes, release):
     for member in release.members[3:]:
         release.tertulia("cluster", "drain", member["node"])
     release.wait_for_members(3)
-    kubernetes.wait_until("the drained pods are not ready", lambda: not release.pod(3).is_ready and not release.pod(4).is_ready)
+    kubernetes.wait_until(
+        "the drained pods are not ready", lambda: not release.pod(3).is_ready and not release.pod(4).is_ready
+    )
     release.apply("upgrade", replicas=3)
     release.wait_for_rollout()
     for ordinal in (3, 4):
         kubernetes.delete(f"{CORE}/persistentvolumeclaims/data-tertulia-{ordinal}")
-    kubernetes.wait_until("the claims are gone", lambda: len(kubernetes.get(f"{CORE}/persistentvolumeclaims")["items"]) == 3)
+    kubernetes.wait_until(
+        "the claims are gone", lambda: len(kubernetes.get(f"{CORE}/persistentvolumeclaims")["items"]) == 3
+    )
     kubernetes.wait_until("the cluster is healthy", lambda: release.pod(0).exec("cluster", "status").returncode == 0)
 
 
 def test_rolling_update_to_a_supplied_secret(kubernetes, release):
     """The first step of a secret rotation."""
     secrets = f"{kubernetes.secret('tertulia-secret')['secret']}\n{new_secret()}\n"
-    kubernetes.api.expect(201, "POST", f"{CORE}/secrets", {"metadata": {"name": "step-1"}, "stringData": {"secret": secrets}})
+    kubernetes.api.expect(
+        201, "POST", f"{CORE}/secrets", {"metadata": {"name": "step-1"}, "stringData": {"secret": secrets}}
+    )
     addresses = release.addresses()
     release.apply("upgrade", existingSecret="step-1")
     release.wait_for_rollout()

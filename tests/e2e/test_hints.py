@@ -68,12 +68,16 @@ def follows(*hints):
             FOUND.clear()
             test(**fixtures)
             assert not set(hints) - FOUND
+
         return checked
+
     return decorate
 
 
 def hints_in_source():
-    token = re.compile(r"""//[^\n]*|'\\?.'|(help = )?"((?:[^"\\]|\\.)*)"|(suggest::(?:command|first_login))\(""", re.DOTALL)
+    token = re.compile(
+        r"""//[^\n]*|'\\?.'|(help = )?"((?:[^"\\]|\\.)*)"|(suggest::(?:command|first_login))\(""", re.DOTALL
+    )
     for path in (ROOT / "src").rglob("*.rs"):
         file = str(path.relative_to(ROOT / "src"))
         # The commands in names.rs are completion scripts, and the journal's magic number only looks like one.
@@ -81,21 +85,28 @@ def hints_in_source():
             continue
         for is_help, literal, call in token.findall(path.read_text().split("#[cfg(test)]\nmod tests {")[0]):
             text = "" if is_help else re.sub(r"\\\n\s*", "", literal)
-            yield from (Hint(file, it) for it in re.findall(r"`((?:(?:tertulia|chmod|chown|rm|mv|cp|unset) |--[a-z]|\{flag\})[^`]*)`", text))
+            yield from (
+                Hint(file, it)
+                for it in re.findall(r"`((?:(?:tertulia|chmod|chown|rm|mv|cp|unset) |--[a-z]|\{flag\})[^`]*)`", text)
+            )
             if call or re.search(r"(?:\s|\\n)tertulia [a-z]|TERTULIA_\w+=\S+ \{", text):
                 yield Hint(file, call or "a command line")
             elif " " in text.strip():
-                yield from (Hint(file, it) for it in re.findall(r"(?<![\w-])--[a-z][a-z-]*", re.sub(r"`[^`]*`", "", text)))
+                yield from (
+                    Hint(file, it) for it in re.findall(r"(?<![\w-])--[a-z][a-z-]*", re.sub(r"`[^`]*`", "", text))
+                )
 
 
 # These flags in prose are not suggestions.
 DECLARED.update(
     # These are parts of command lines that banners print.
-    flags_in("cli/banner.rs", "--cacert") + flags_in("remote/suggest.rs", "--endpoint")
+    flags_in("cli/banner.rs", "--cacert")
+    + flags_in("remote/suggest.rs", "--endpoint")
     # This is in a help text.
     + flags_in("remote/users.rs", "--new-owner")
     # This names the cause of a failure, and suggests nothing.
-    + flags_in("remote/consume/mod.rs", "--max-processing"))
+    + flags_in("remote/consume/mod.rs", "--max-processing")
+)
 # `synonyms_point_to_commands_and_flags_that_exist` in src/cli/syntax_tests.rs checks these.
 DECLARED.update(flags_in("cli/tips.rs", "--follow --deliver-to --messages --paused"))
 # `test_nodes_join_once_and_do_not_return_silently` in test_join.py follows this hint, because it has a drained node.
@@ -105,7 +116,9 @@ DECLARED.update(Hint(source, "tertulia cluster upgrade") for source in ("remote/
 # `test_backup_is_restored_as_the_guide_says` in test_previous_release.py follows these hints, because it has the old binary.
 DECLARED.update(Hint("base/format.rs", f"tertulia backup {it} FILE") for it in ("create", "restore"))
 # `test_command_line` in test_webhooks.py and the tests in test_sandbox_command.py use these flags.
-DECLARED.update(flags_in("remote/webhooks.rs", "--no-authorization"), flags_in("cli/sandbox.rs", "--definitions --exit-with-stdin"))
+DECLARED.update(
+    flags_in("remote/webhooks.rs", "--no-authorization"), flags_in("cli/sandbox.rs", "--definitions --exit-with-stdin")
+)
 # `test_command_line` in test_lockouts.py follows these hints.
 DECLARED.update(flags_in("remote/lockouts.rs", "--user --disabled suggest::command"))
 # `test_only_a_complete_search_says_not_found` in test_search.py follows this hint.
@@ -115,8 +128,10 @@ DECLARED.add(Hint(REMEDIES, "--owner USER"))
 # `test_loss_is_reported_until_it_is_cleared` in test_damaged_index.py follows this hint.
 DECLARED.add(Hint("broker/cluster/losses.rs", "tertulia cluster clear-losses"))
 # `test_restore_has_every_message` in test_backup.py runs these commands.
-DECLARED.update(flags_in("remote/backup/restore.rs", "--paused --topic"),
-                {Hint("request/operations.rs", f"tertulia {name}") for name in ("backup", "definitions")})
+DECLARED.update(
+    flags_in("remote/backup/restore.rs", "--paused --topic"),
+    {Hint("request/operations.rs", f"tertulia {name}") for name in ("backup", "definitions")},
+)
 
 
 @pytest.mark.gate
@@ -137,8 +152,17 @@ class Shell:
         self.env = {"HOME": str(home), "PATH": f"{home}/bin:{os.environ['PATH']}", "TERTULIA_PASSWORD": PASSWORD}
 
     def run(self, script, **env):
-        return subprocess.run(["bash", "-ec", script], cwd=self.cwd, env=self.env | env, text=True, timeout=90, start_new_session=True,
-                              stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        return subprocess.run(
+            ["bash", "-ec", script],
+            cwd=self.cwd,
+            env=self.env | env,
+            text=True,
+            timeout=90,
+            start_new_session=True,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
 
     def ok(self, script, **env):
         result = self.run(script, **env)
@@ -152,12 +176,20 @@ class Shell:
 
     def wait_for(self, script, text):
         """Repeats a command until it prints `text`, and returns its output."""
-        return wait_until(lambda: f"`{script}` prints {text!r}: {self.run(script).stdout}",
-                          lambda: text in (output := self.run(script).stdout) and output, timeout=90, interval=0.2)
+        return wait_until(
+            lambda: f"`{script}` prints {text!r}: {self.run(script).stdout}",
+            lambda: text in (output := self.run(script).stdout) and output,
+            timeout=90,
+            interval=0.2,
+        )
 
     def wait_until_ok(self, script):
-        wait_until(lambda: f"`{script}` succeeds: {self.run(script).stdout}", lambda: self.run(script).returncode == 0,
-                   timeout=90, interval=0.2)
+        wait_until(
+            lambda: f"`{script}` succeeds: {self.run(script).stdout}",
+            lambda: self.run(script).returncode == 0,
+            timeout=90,
+            interval=0.2,
+        )
 
 
 @pytest.fixture
@@ -170,6 +202,7 @@ def connection(node):
 
 
 # Errors that one suggestion resolves.
+
 
 class Case(NamedTuple):
     """After `setup`, `command` fails with `hint`. A suggested command must succeed, and then `check`, which defaults
@@ -202,40 +235,97 @@ CASES = [
     Case(remedy("tertulia publish {name} BODY"), "t send news x", check="t receive news/all --ack"),
     Case(remedy("tertulia send {name} BODY"), "t publish orders x", check="t receive orders --ack"),
     Case(remedy("tertulia subscription list {name}"), "t receive news", check="grep -w all suggestion.out"),
-    Case(remedy("tertulia receive {queue}"), "t receive links/link", check="grep linked-body suggestion.out",
-         setup="t queue create target; t topic create links; t subscription create links link --deliver-to target; t send target linked-body"),
+    Case(
+        remedy("tertulia receive {queue}"),
+        "t receive links/link",
+        check="grep linked-body suggestion.out",
+        setup="t queue create target; t topic create links; t subscription create links link --deliver-to target; t send target linked-body",
+    ),
     Case(UPDATE, "t queue create slow --lease 9s", "t queue create slow", {"OPTIONS": "--lease 9s"}),
     Case(UPDATE, "t topic create brief --retention 1h", "t topic create brief", {"OPTIONS": "--retention 1h"}),
-    Case(UPDATE, "t subscription create news slow --lease 9s", "t subscription create news slow", {"OPTIONS": "--lease 9s"}),
-    Case(UPDATE, "t schedule create --topic news digest x --cron @monthly --paused", "t schedule create --topic news digest x --cron @yearly --paused",
-         {"OPTIONS": "--cron @monthly"}),
-    Case(remedy("tertulia schedule list {target}"), "t schedule show orders missing", "t schedule create orders audit x --cron @yearly --paused",
-         check="grep -w audit suggestion.out"),
+    Case(
+        UPDATE,
+        "t subscription create news slow --lease 9s",
+        "t subscription create news slow",
+        {"OPTIONS": "--lease 9s"},
+    ),
+    Case(
+        UPDATE,
+        "t schedule create --topic news digest x --cron @monthly --paused",
+        "t schedule create --topic news digest x --cron @yearly --paused",
+        {"OPTIONS": "--cron @monthly"},
+    ),
+    Case(
+        remedy("tertulia schedule list {target}"),
+        "t schedule show orders missing",
+        "t schedule create orders audit x --cron @yearly --paused",
+        check="grep -w audit suggestion.out",
+    ),
     Case(remedy("--topic"), "t schedule list news"),
     Case(SET_WEBHOOK, "t webhook show hooked", "t queue create hooked", {"URL": "$WEBHOOK_URL"}),
     Case(SET_WEBHOOK, "t webhook delete news/hooked", "t subscription create news hooked", {"URL": "$WEBHOOK_URL"}),
-    Case(remedy("tertulia {kind} delete {name}"), "t queue create unordered --ordering group", "t queue create unordered"),
-    Case(remedy("tertulia {kind} delete {name}"), "t subscription create news chess --filter b",
-         "t subscription create news chess --filter a"),
-    Case(remedy("tertulia purge {queue}"), "t queue delete full --messages if-empty", "t queue create full; t send full x; t receive full"),
-    Case(remedy("--messages drain"), "t queue delete busy --messages if-empty", "t queue create busy; t send busy x", check="t queue delete busy"),
-    Case(remedy("tertulia {command} list"), "t api-key delete AAAAAAAAAAAAAAAAAAAAAA", "t api-key create till --scope send",
-         check="grep till suggestion.out"),
-    Case(remedy("tertulia {command} list --user {user}"), "t session revoke AAAAAAAAAAAAAAAAAAAAAA --user alice",
-         check="grep ADDRESS suggestion.out"),
+    Case(
+        remedy("tertulia {kind} delete {name}"), "t queue create unordered --ordering group", "t queue create unordered"
+    ),
+    Case(
+        remedy("tertulia {kind} delete {name}"),
+        "t subscription create news chess --filter b",
+        "t subscription create news chess --filter a",
+    ),
+    Case(
+        remedy("tertulia purge {queue}"),
+        "t queue delete full --messages if-empty",
+        "t queue create full; t send full x; t receive full",
+    ),
+    Case(
+        remedy("--messages drain"),
+        "t queue delete busy --messages if-empty",
+        "t queue create busy; t send busy x",
+        check="t queue delete busy",
+    ),
+    Case(
+        remedy("tertulia {command} list"),
+        "t api-key delete AAAAAAAAAAAAAAAAAAAAAA",
+        "t api-key create till --scope send",
+        check="grep till suggestion.out",
+    ),
+    Case(
+        remedy("tertulia {command} list --user {user}"),
+        "t session revoke AAAAAAAAAAAAAAAAAAAAAA --user alice",
+        check="grep ADDRESS suggestion.out",
+    ),
     Case(remedy("--owned delete"), "t user delete bob", OWNER.format("bob")),
     Case(remedy("--owned transfer --new-owner USER"), "t user delete carol", OWNER.format("carol"), {"USER": "alice"}),
-    Case(Hint("broker/error.rs", "tertulia cluster status"), "t cluster ok-to-stop 5f0c1d2e3a4b5c6d",
-         check="grep -E '^[0-9a-f]{16} ' suggestion.out"),
+    Case(
+        Hint("broker/error.rs", "tertulia cluster status"),
+        "t cluster ok-to-stop 5f0c1d2e3a4b5c6d",
+        check="grep -E '^[0-9a-f]{16} ' suggestion.out",
+    ),
     Case(LOGIN, "tertulia queue list --profile new $NODE", values={"NAME": "alice"}),
-    Case(LOGIN, "tertulia queue list --profile revoked", "tertulia login alice --profile revoked $NODE; cp -p revoked copy; tertulia logout --profile copy"),
-    Case(Hint("remote/login.rs", "tertulia login NAME"), "tertulia login --profile unnamed $NODE", values={"NAME": "alice"}),
+    Case(
+        LOGIN,
+        "tertulia queue list --profile revoked",
+        "tertulia login alice --profile revoked $NODE; cp -p revoked copy; tertulia logout --profile copy",
+    ),
+    Case(
+        Hint("remote/login.rs", "tertulia login NAME"),
+        "tertulia login --profile unnamed $NODE",
+        values={"NAME": "alice"},
+    ),
     Case(CA, "tertulia login alice --profile untrusted --endpoint $URL"),
     Case(ENDPOINT, "t queue list --endpoint https://localhost:1", check="t queue list"),
     Case(Hint(BROKER, "--endpoint {url}"), "t queue list --endpoint ${URL/https/http}", check="t queue list"),
-    Case(Hint("remote/profile.rs", "chmod 600 {file_arg}"), "tertulia queue list --profile 'too open'", "install -m 644 main 'too open'"),
-    Case(Hint("remote/profile.rs", "rm {file_arg}"), "tertulia login alice --profile corrupt", "install -m 600 /dev/null corrupt",
-         check="tertulia login alice --profile corrupt $NODE"),
+    Case(
+        Hint("remote/profile.rs", "chmod 600 {file_arg}"),
+        "tertulia queue list --profile 'too open'",
+        "install -m 644 main 'too open'",
+    ),
+    Case(
+        Hint("remote/profile.rs", "rm {file_arg}"),
+        "tertulia login alice --profile corrupt",
+        "install -m 600 /dev/null corrupt",
+        check="tertulia login alice --profile corrupt $NODE",
+    ),
     Case(Hint("remote/secrets.rs", "{flag} FILE"), "TERTULIA_PASSWORD= t login alice"),
     Case(Hint("remote/secrets.rs", "{flag} FILE"), "tertulia user password --profile dave", OWNER.format("dave")),
     Case(Hint("cli/serve.rs", "--data-dir DATA_DIR"), "tertulia ca"),
@@ -250,9 +340,15 @@ def shared(open_sandbox):
         endpoint = Endpoint(sandbox)
         node, shell = sandbox.node(**endpoint.settings).start(), Shell(sandbox)
         shell.env["WEBHOOK_URL"] = endpoint.url()
-        shell.env |= {"NODE": connection(node), "URL": node.url, "BASH_FUNC_t%%": '() { tertulia "$@" --profile main; }'}
+        shell.env |= {
+            "NODE": connection(node),
+            "URL": node.url,
+            "BASH_FUNC_t%%": '() { tertulia "$@" --profile main; }',
+        }
         (shell.cwd / "password").write_text(PASSWORD)
-        shell.ok("t register alice $NODE; t login alice $NODE; t queue create orders; t topic create news; t subscription create news all")
+        shell.ok(
+            "t register alice $NODE; t login alice $NODE; t queue create orders; t topic create news; t subscription create news all"
+        )
         yield node, shell
 
 
@@ -275,7 +371,10 @@ def test_revoking_a_pattern_grant_keeps_the_other_kind(shared):
 
     def permissions():
         return [it["permissions"] for it in json.loads(shell.ok("t queue grants -o json"))["items"]]
-    shell.ok("t user create erin; t queue create cli.a; t queue grant 'cli.*' erin send,manage; t topic grant 'cli.*' erin publish")
+
+    shell.ok(
+        "t user create erin; t queue create cli.a; t queue grant 'cli.*' erin send,manage; t topic grant 'cli.*' erin publish"
+    )
     assert permissions() == [["send", "publish", "manage"]]
     assert "loses `manage`" in shell.ok(REVOKE_PATTERN.find(shell.ok("t queue revoke cli.a erin")))
     assert permissions() == [["publish"]]
@@ -293,9 +392,12 @@ def test_errors_of_the_sqs_api(shared):
 
     def follow(hint, response, options="", **values):
         return shell.ok(f"{hint.find(response.body.decode(), **values)} --profile main {options}")
+
     headers = {"content-type": "application/x-amz-json-1.0", "x-amz-target": "AmazonSQS.ListQueues"}
     unsigned = node.client().request("POST", "/", b"{}", headers)
-    unknown = SignedClient(node, {"access_key_id": "TK" + "0" * 32, "secret_access_key": "x" * 40}).json("ListQueues", {})
+    unknown = SignedClient(node, {"access_key_id": "TK" + "0" * 32, "secret_access_key": "x" * 40}).json(
+        "ListQueues", {}
+    )
     for name, response in (("unsigned", unsigned), ("unknown", unknown)):
         client = SignedClient(node, json.loads(follow(SQS_KEY, response, "-o json", NAME=name)))
         assert client.json("ListQueues", {}).status == 200
@@ -303,15 +405,26 @@ def test_errors_of_the_sqs_api(shared):
     shell.ok("t user create frank; t queue create granted; tertulia login frank --profile frank $NODE")
     send = "tertulia send granted x --profile frank"
     shell.fails(send)
-    follow(SQS_GRANT, client.json("AddPermission", {"QueueUrl": "granted"}), QUEUE="granted", USER="frank", PERMISSIONS="send")
+    follow(
+        SQS_GRANT,
+        client.json("AddPermission", {"QueueUrl": "granted"}),
+        QUEUE="granted",
+        USER="frank",
+        PERMISSIONS="send",
+    )
     shell.ok(send)
 
 
 @follows(ENDPOINT)
 def test_hostname_mismatch(sandbox, shell):
     port = sandbox.allocate_ports()
-    node = sandbox.node(port, HTTP__LISTEN=f"0.0.0.0:{port}", HTTP__ADVERTISE=f"localhost:{port}", CLUSTER__LISTEN=f"127.0.0.1:{port + 1}",
-                        AUTH__REGISTRATION="open").start()
+    node = sandbox.node(
+        port,
+        HTTP__LISTEN=f"0.0.0.0:{port}",
+        HTTP__ADVERTISE=f"localhost:{port}",
+        CLUSTER__LISTEN=f"127.0.0.1:{port + 1}",
+        AUTH__REGISTRATION="open",
+    ).start()
     create = f"tertulia user create alice --ca {node.ca_file}"
     error = shell.fails(f"{create} --endpoint https://127.0.0.2:{port}")
     assert "does not match the hostname" in error
@@ -320,6 +433,7 @@ def test_hostname_mismatch(sandbox, shell):
 
 
 # Flags that are suggested in prose.
+
 
 class FlagCase(NamedTuple):
     """After `setup`, `command` mentions the flags of `hints`, and `correction` succeeds with them."""
@@ -332,16 +446,36 @@ class FlagCase(NamedTuple):
 
 SEND = "remote/send.rs"
 FLAG_CASES = [
-    FlagCase(flags_in(SEND, "--lines --file"), "t send batch x --lines", "t send batch --lines --file two", "t queue create batch; seq 2 >two"),
-    FlagCase(flags_in(SEND, "--json-lines --file"), "t send objects x --json-lines", "t send objects --json-lines --file object",
-             """t queue create objects; echo '{"body": "x"}' >object"""),
+    FlagCase(
+        flags_in(SEND, "--lines --file"),
+        "t send batch x --lines",
+        "t send batch --lines --file two",
+        "t queue create batch; seq 2 >two",
+    ),
+    FlagCase(
+        flags_in(SEND, "--json-lines --file"),
+        "t send objects x --json-lines",
+        "t send objects --json-lines --file object",
+        """t queue create objects; echo '{"body": "x"}' >object""",
+    ),
     # This hint appears only on a terminal.
-    FlagCase(flags_in(SEND, "--lines"), "script -qec 'tertulia send long --file hundred --profile main' /dev/null",
-             "t send long --file hundred --lines; t browse long --max 200 -o json | jq -e '.items | length == 101'",
-             "t queue create long; seq 100 >hundred"),
-    FlagCase(flags_in("remote/browse.rs", "--max"), "t browse pair --max 1", "t browse pair --max 2 | grep second",
-             "t queue create pair; t send pair first; t send pair second"),
-    FlagCase(flags_in("remote/profile.rs", "--profile"), "env -u HOME tertulia queue list", "env -u HOME tertulia queue list --profile main"),
+    FlagCase(
+        flags_in(SEND, "--lines"),
+        "script -qec 'tertulia send long --file hundred --profile main' /dev/null",
+        "t send long --file hundred --lines; t browse long --max 200 -o json | jq -e '.items | length == 101'",
+        "t queue create long; seq 100 >hundred",
+    ),
+    FlagCase(
+        flags_in("remote/browse.rs", "--max"),
+        "t browse pair --max 1",
+        "t browse pair --max 2 | grep second",
+        "t queue create pair; t send pair first; t send pair second",
+    ),
+    FlagCase(
+        flags_in("remote/profile.rs", "--profile"),
+        "env -u HOME tertulia queue list",
+        "env -u HOME tertulia queue list --profile main",
+    ),
 ]
 DECLARED.update(hint for case in FLAG_CASES for hint in case.hints)
 
@@ -375,7 +509,10 @@ IDEMPOTENCY_KEY, ERROR_GROUP = Hint(SEND, "--idempotency-key"), Hint("remote/red
 @follows(IDEMPOTENCY_KEY)
 def test_flag_for_an_unknown_outcome_prevents_a_duplicate(shared, sandbox):
     node, shell = shared
-    proxy, token = Proxy(sandbox, [node], sandbox.allocate_ports()), json.loads((shell.cwd / "main").read_text())["token"]
+    proxy, token = (
+        Proxy(sandbox, [node], sandbox.allocate_ports()),
+        json.loads((shell.cwd / "main").read_text())["token"],
+    )
     proxy.inject("messages", DropResponses(limit=100))
     shell.ok("t queue create once")
     error = shell.fails(f"t send once x --endpoint {proxy.urls[0]}", TERTULIA_TOKEN=token)
@@ -389,7 +526,12 @@ def test_flag_for_an_error_group(shared):
     node.tokens["alice"] = json.loads((shell.cwd / "main").read_text())["token"]
     shell.ok("t queue create failing; t send failing x")
     [message] = node.admin.expect(200, "POST", "/v1/queues/failing/leases", {"wait_seconds": 20})["messages"]
-    node.admin.expect(204, "POST", f"/v1/queues/failing/leases/{message['receipt']}/releases", {"outcome": "poison", "reason": "table 4 left"})
+    node.admin.expect(
+        204,
+        "POST",
+        f"/v1/queues/failing/leases/{message['receipt']}/releases",
+        {"outcome": "poison", "reason": "table 4 left"},
+    )
     flag = ERROR_GROUP.find_flag(shell.fails("t redrive failing --error 'table 4 left'"))
     assert "table # left" in shell.ok("t dead-letters failing")
     shell.ok(f"t redrive failing {flag} 'table # left'; t receive failing --ack")
@@ -406,10 +548,20 @@ def test_flags_of_bench(sandbox, shell, shared):
     shell.ok(f"tertulia user create alice {connection(node)} --setup-token-file {node.data_dir}/setup-token")
     (shell.cwd / "password").write_text(PASSWORD)
     (shell.cwd / "token").write_text(node.log_in("alice"))
-    options = {"--endpoint": node.url, "--duration": "1s", "--rate": 5, "--in-flight": 1, "--producers": 2, "--batch": 100, "--size": 1 << 20}
+    options = {
+        "--endpoint": node.url,
+        "--duration": "1s",
+        "--rate": 5,
+        "--in-flight": 1,
+        "--producers": 2,
+        "--batch": 100,
+        "--size": 1 << 20,
+    }
 
     def bench(**extra):
-        return shell.run("tertulia bench -o json " + " ".join(f"{flag} {value}" for flag, value in (options | extra).items())).stdout
+        return shell.run(
+            "tertulia bench -o json " + " ".join(f"{flag} {value}" for flag, value in (options | extra).items())
+        ).stdout
 
     def correct(hints, changes, **extra):
         error = bench(**extra)
@@ -470,6 +622,7 @@ def test_saved_session_during_a_secret_rotation(sandbox, shell):
         node.stop()
         (node.data_dir / "secret").write_text("\n".join(secrets))
         node.start()
+
     commands = "tertulia queue list; tertulia queue list --ca tertulia-data/ca.pem"
     restart(old, new)
     shell.ok(f"{commands}; tertulia login alice --profile updated --endpoint {node.url}")
@@ -496,7 +649,9 @@ def test_first_run_and_starting_over(sandbox, shell):
     # The new data directory has a new CA. The broker gets no token, so the session is not reported as expired.
     start_over(node)
     assert "earlier data directory" in shell.fails("tertulia queue list")
-    assert "not trusted" in shell.fails("tertulia queue list", TERTULIA_TOKEN=json.loads(shell.profile.read_text())["token"])
+    assert "not trusted" in shell.fails(
+        "tertulia queue list", TERTULIA_TOKEN=json.loads(shell.profile.read_text())["token"]
+    )
     get_in(shell, "tertulia queue list")
 
     # With the same secret, the CA stays the same and the broker rejects the saved session.
@@ -508,7 +663,10 @@ def test_first_run_and_starting_over(sandbox, shell):
     del node.settings["SECRET"]
     start_over(node)
     shell.cwd = sandbox.directory
-    get_in(shell, "tertulia queue list " + CA.find(shell.fails("tertulia queue list"), DATA_DIR=shlex.quote(str(node.data_dir))))
+    get_in(
+        shell,
+        "tertulia queue list " + CA.find(shell.fails("tertulia queue list"), DATA_DIR=shlex.quote(str(node.data_dir))),
+    )
 
     # The saved CA works with an explicit endpoint, and next to the data directory of another broker.
     shell.ok(f"tertulia login --endpoint {node.url}")
@@ -566,14 +724,22 @@ def test_development_cluster(sandbox, shell):
         process.wait(90)
 
     shell.cwd = sandbox.directory
-    dev = [str(sandbox.binary), "dev", DEV_PORT.find_flag(shell.fails("tertulia dev --port 65535")), str(sandbox.allocate_ports(5))]
+    dev = [
+        str(sandbox.binary),
+        "dev",
+        DEV_PORT.find_flag(shell.fails("tertulia dev --port 65535")),
+        str(sandbox.allocate_ports(5)),
+    ]
     start_and_stop("five", "--nodes", "5")
     too_few = shell.fails(shlex.join(dev))
     start_and_stop("five-again", *DEV_NODES.find_flag(too_few, r" \d").split())
     assert DEV_DIR.find_flag(shell.fails(shlex.join([*dev, "--dir", "."]))) == DEV_DIR.find_flag(too_few)
     start_and_stop("elsewhere", DEV_DIR.text, "another")
     in_deleted_dir = ["sh", "-c", 'mkdir gone && cd gone && rmdir ../gone && exec "$@"', "-"]
-    absolute = [DEV_ABSOLUTE_DIR.find_flag(shell.fails(shlex.join(in_deleted_dir + dev))), sandbox.directory / "another"]
+    absolute = [
+        DEV_ABSOLUTE_DIR.find_flag(shell.fails(shlex.join(in_deleted_dir + dev))),
+        sandbox.directory / "another",
+    ]
     start_and_stop("absolute", *absolute, wrapper=in_deleted_dir, until="Press Ctrl-C")
 
     sandbox.spawn("dev", [*dev, DEV_RESET.find_flag(too_few)], shell.env)
@@ -586,6 +752,7 @@ def test_development_cluster(sandbox, shell):
 
 # Operating a cluster.
 
+
 def exit_message(node, *args):
     logged = len(node.log()) if node.process else 0
     assert node.spawn(args).process.wait(60) != 0
@@ -594,13 +761,18 @@ def exit_message(node, *args):
 
 def readiness(node, text):
     """Waits until the problem at `/readyz` contains `text`, and returns it."""
+
     def read():
         try:
             return node.client().request("GET", "/readyz").json or {}
         except NETWORK_ERRORS:
             return {}
-    return wait_until(lambda: f"{node.name} reports {text!r} (currently {read()})",
-                      lambda: text in (problem := read()).get("detail", "") and problem, timeout=90)
+
+    return wait_until(
+        lambda: f"{node.name} reports {text!r} (currently {read()})",
+        lambda: text in (problem := read()).get("detail", "") and problem,
+        timeout=90,
+    )
 
 
 def member_id(node):
@@ -682,7 +854,12 @@ def test_flags_for_starting_a_node(sandbox, shell):
 
     # This is not a loopback address, but connections to it fail at once.
     remote = ["--join", "224.0.0.1:7421", "--secret-file", secret]
-    listen = [LOOPBACK.find_flag(exit_message(node, *remote)), f"0.0.0.0:{node.port}", "--http-advertise", f"localhost:{node.port}"]
+    listen = [
+        LOOPBACK.find_flag(exit_message(node, *remote)),
+        f"0.0.0.0:{node.port}",
+        "--http-advertise",
+        f"localhost:{node.port}",
+    ]
     readiness(node.spawn(remote + listen), "is not responding")
     node.kill()
     shutil.rmtree(node.data_dir)
@@ -692,7 +869,9 @@ def test_flags_for_starting_a_node(sandbox, shell):
     join += [WRONG_SECRET.find_flag(exit_message(node, *join, "--secret-file", other_secret)), secret]
     node.spawn(join)
     admin = member.client("alice", retry_interval=0.2, timeout=90)
-    wait_until("the member sees the new node", lambda: len(admin.expect(200, "GET", "/v1/cluster")["members"]) == 2, timeout=90)
+    wait_until(
+        "the member sees the new node", lambda: len(admin.expect(200, "GET", "/v1/cluster")["members"]) == 2, timeout=90
+    )
 
 
 STATUS, REPLACE, RECOVER = "tertulia cluster status", "tertulia cluster replace OLD NEW", "tertulia cluster recover"
@@ -700,13 +879,25 @@ STALE_STATUS, STALE_REPLACE = Hint(START_ERROR, STATUS), Hint(START_ERROR, REPLA
 RECOVER_MAJORITY, REPLACE_INSTEAD = Hint(START_ERROR, RECOVER), Hint("node/recovery.rs", REPLACE)
 ADD_NODE = Hint("broker/cluster.rs", "tertulia cluster join {0}")
 REPLACE_WITH_NODE = Hint("broker/cluster.rs", "tertulia cluster replace OLD {0}")
-REPLACE_LOST, JOIN_ANYWAY = Hint(ADMISSION, "tertulia cluster replace {old} {new}"), Hint(ADMISSION, "tertulia cluster join {new}")
+REPLACE_LOST, JOIN_ANYWAY = (
+    Hint(ADMISSION, "tertulia cluster replace {old} {new}"),
+    Hint(ADMISSION, "tertulia cluster join {new}"),
+)
 REMOVE_ABANDONED = Hint(ADMISSION, "tertulia cluster remove {old}")
 CHECK_NODES = remedy(STATUS)
 
 
-@follows(STALE_STATUS, STALE_REPLACE, REPLACE_INSTEAD, ADD_NODE, REPLACE_WITH_NODE, REPLACE_LOST, JOIN_ANYWAY, REMOVE_ABANDONED,
-         CHECK_NODES)
+@follows(
+    STALE_STATUS,
+    STALE_REPLACE,
+    REPLACE_INSTEAD,
+    ADD_NODE,
+    REPLACE_WITH_NODE,
+    REPLACE_LOST,
+    JOIN_ANYWAY,
+    REMOVE_ABANDONED,
+    CHECK_NODES,
+)
 def test_replacing_members(sandbox, shell):
     first, _, victim = start_cluster(sandbox, shell)
     old, store, copy = member_id(victim), victim.data_dir / "store", sandbox.directory / "copy"
@@ -747,14 +938,21 @@ def test_replacing_members(sandbox, shell):
     # That node loses its disk before it becomes a member.
     shutil.rmtree(extra.data_dir)
     shell.ok(REMOVE_ABANDONED.find(readiness(extra.spawn(), "while it was joining")["detail"]))
-    wait_until("gossip has noticed the killed member", lambda: re.search(rf"(?m)^{new} .* dead ", shell.run(STATUS).stdout), timeout=90)
+    wait_until(
+        "gossip has noticed the killed member",
+        lambda: re.search(rf"(?m)^{new} .* dead ", shell.run(STATUS).stdout),
+        timeout=90,
+    )
     shell.ok(exclude)
     shell.ok(REPLACE_LOST.find(readiness(extra, "may be its replacement")["detail"]))
     extra.wait_until_ready()
 
 
 WHY_WAITING = Hint("broker/cluster.rs", "tertulia cluster replace {old} {} --dry-run")
-WAITING_STATUS, WAITING_RECOVER = Hint("protocol/layout/bootstrap.rs", STATUS), Hint("protocol/layout/bootstrap.rs", RECOVER)
+WAITING_STATUS, WAITING_RECOVER = (
+    Hint("protocol/layout/bootstrap.rs", STATUS),
+    Hint("protocol/layout/bootstrap.rs", RECOVER),
+)
 ACCEPT_LOSS = remedy("--accept-loss")
 CONFIRM = Hint("cli/recover.rs", "--yes")
 

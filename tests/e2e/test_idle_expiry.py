@@ -53,7 +53,9 @@ def test_abandoned_sources_expire_and_used_ones_survive_without_their_dispatcher
     for source in (*polled, streamed, leased, *abandoned):
         alice.expect(201, "PUT", source, {"lease_seconds": 3600})
     first = alice.expect(200, "GET", polled[0])["stats"]["replicas"][0]["node"]
-    dispatcher = next(node for node in nodes if connect(node, "root").expect(200, "GET", "/v1/cluster")["node"] == first)
+    dispatcher = next(
+        node for node in nodes if connect(node, "root").expect(200, "GET", "/v1/cluster")["node"] == first
+    )
     others = [node for node in nodes if node is not dispatcher]
     alice, clients = connect(others[0]), itertools.cycle(map(connect, others))
     alice.expect(201, "POST", f"{leased}/messages", {"messages": [{"body": "x"}]})
@@ -77,11 +79,18 @@ def test_abandoned_sources_expire_and_used_ones_survive_without_their_dispatcher
 
     def audited():
         records = (it for it in log_lines(others) if it["target"] == "audit" and it["operation"].startswith("expire_"))
-        return {(it["operation"], it["object"], it["user"], it["detail"]) for it in records if "abandoned" in it["object"]}
+        return {
+            (it["operation"], it["object"], it["user"], it["detail"]) for it in records if "abandoned" in it["object"]
+        }
 
-    wait_for_value("the expiries are audited", audited, {
-        ("expire_queue", "queue/abandoned", "(node)", "idle_seconds=10"),
-        ("expire_subscription", "subscription/news/abandoned", "(node)", "idle_seconds=10")})
+    wait_for_value(
+        "the expiries are audited",
+        audited,
+        {
+            ("expire_queue", "queue/abandoned", "(node)", "idle_seconds=10"),
+            ("expire_subscription", "subscription/news/abandoned", "(node)", "idle_seconds=10"),
+        },
+    )
     wait_until("an expiry is logged", lambda: any("deleting an idle queue" in node.log() for node in others))
     assert sum(node.metric_sum("tertulia_idle_expirations_total", "root") for node in others) >= 1
     alice.expect(201, "PUT", abandoned[0], TEMPORARY)

@@ -64,6 +64,7 @@ def test_unavailable_queues_are_named_and_the_others_are_saved(sandbox):
             if "cursor" in body and failing.process.poll() is None:
                 failing.kill()
         return forward()
+
     output = run(first, "backup", "create", file, "-o", "json", url=Interceptor(first, kill_after_one_page).url, code=1)
 
     # The topic was read completely, but the later passes cannot tell what was moved into it.
@@ -91,7 +92,10 @@ def test_unavailable_queues_are_named_and_the_others_are_saved(sandbox):
     assert bodies(restored, f"queues/{halfway}") == sorted(it["body"] for it in numbered("h", PAGE_MESSAGES))
     assert bodies(restored, f"queues/{late}") == []
     assert bodies(restored, f"topics/{topic}/subscriptions/all") == ["m0", "m1"]
-    assert [it["body"] for it in restored("POST", "queues/safe/leases", {"max_messages": 10})["messages"]] == ["m0", "m1"]
+    assert [it["body"] for it in restored("POST", "queues/safe/leases", {"max_messages": 10})["messages"]] == [
+        "m0",
+        "m1",
+    ]
     run(target, "backup", "create", "after.backup")
 
 
@@ -109,6 +113,7 @@ def test_unavailable_queues_wait_together(node, client, tmp_path):
     def hook(path, body, forward):
         requested.append(body.get("name"))
         return UNAVAILABLE if body.get("name") in names else forward()
+
     report = report_of(run(node, "backup", "create", earlier, "-o", "json", url=Interceptor(node, hook).url, code=1))
 
     assert list(report["missing"]) == [f"queue {name}" for name in names] and report["messages"] == 1
@@ -127,10 +132,16 @@ def test_short_outage_leaves_the_backup_complete(node, client, tmp_path, failure
 
     def hook(path, body, forward):
         return failure if path == EXPORTS and "cursor" in body and failures.acquire(blocking=False) else forward()
-    report = report_of(run(node, "backup", "create", tmp_path / "backup", "-o", "json", url=Interceptor(node, hook).url))
+
+    report = report_of(
+        run(node, "backup", "create", tmp_path / "backup", "-o", "json", url=Interceptor(node, hook).url)
+    )
 
     assert not failures.acquire(blocking=False)
-    assert (report["file"], report["messages"]) == (str(tmp_path / "backup"), PAGE_MESSAGES + 1) and "missing" not in report
+    assert (report["file"], report["messages"]) == (
+        str(tmp_path / "backup"),
+        PAGE_MESSAGES + 1,
+    ) and "missing" not in report
     assert node.metrics("alice")[LAST_SUCCESS] > 0
 
 
@@ -143,5 +154,6 @@ def test_unreachable_cluster_leaves_no_file(node, client, tmp_path):
         if path == EXPORTS:
             is_down.set()
         return None if is_down.is_set() else forward()
+
     run(node, "backup", "create", tmp_path / "out.backup", url=Interceptor(node, hook).url, code=1)
     assert list(tmp_path.glob("out.*")) == []

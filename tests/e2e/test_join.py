@@ -21,13 +21,17 @@ def address(node):
 
 def wait_for_readyz(node, text):
     """Waits until the problem at `/readyz` contains `text`, and returns it."""
+
     def read():
         try:
             return node.client().request("GET", "/readyz").json or {}
         except NETWORK_ERRORS:
             return {}
-    return wait_until(lambda: f"{node.name} reports {text!r} (currently {read()})",
-                      lambda: text in (problem := read()).get("detail", "") and problem)
+
+    return wait_until(
+        lambda: f"{node.name} reports {text!r} (currently {read()})",
+        lambda: text in (problem := read()).get("detail", "") and problem,
+    )
 
 
 def expect_exit(node, code, text, *args):
@@ -133,7 +137,13 @@ def test_a_missing_or_ambiguous_secret_is_rejected(sandbox):
     seeded.settings["CLUSTER__SEEDS"] = f"{address(member)},{address(seeded)}"
     expect_exit(seeded, CONFIGURATION, "requires its secret")
     assert not (seeded.data_dir / "secret").exists()
-    expect_exit(sandbox.node(SECRET=new_secret()), CONFIGURATION, "differs from TERTULIA_SECRET", "--secret-file", member.data_dir / "secret")
+    expect_exit(
+        sandbox.node(SECRET=new_secret()),
+        CONFIGURATION,
+        "differs from TERTULIA_SECRET",
+        "--secret-file",
+        member.data_dir / "secret",
+    )
 
 
 def test_blocked_udp_is_named(sandbox):

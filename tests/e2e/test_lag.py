@@ -44,10 +44,16 @@ def grow(cluster):
     for size in (4, 5):
         node = cluster.spawn_extra_node()
         wait_until("the new node responds", lambda: node.status("/readyz"))
-        join = {"kind": "join", "node": wait_until("the new node has an id",
-                                                   lambda: node.client().request("GET", "/readyz").json.get("node"))}
-        wait_until("the join is accepted",
-                   lambda: originals[0].admin.request("POST", "/v1/cluster/layout/changes", join).status == 202)
+        join = {
+            "kind": "join",
+            "node": wait_until(
+                "the new node has an id", lambda: node.client().request("GET", "/readyz").json.get("node")
+            ),
+        }
+        wait_until(
+            "the join is accepted",
+            lambda: originals[0].admin.request("POST", "/v1/cluster/layout/changes", join).status == 202,
+        )
         wait_for_value("members", member_count, size, timeout=90, interval=0.25)
         node.wait_until_ready()
 
@@ -69,8 +75,10 @@ def test_only_a_replica_that_lacks_data_is_reported(cluster):
     victim = status(cluster.nodes[-1])["node"]
     cluster.nodes[-1].kill()
     first.admin.expect(201, "POST", "/v1/queues/everywhere/messages", {"messages": [{"body": "missed"}]})
+
     def view():
         return next(it for it in status(first)["members"] if it["node"] == victim)
+
     wait_until("the lag is reported", lambda: view()["under_replicated_seconds"])
     member = view()
     assert member["under_replicated"] == member["replica_count"] == first.metrics()["tertulia_queues_under_replicated"]

@@ -17,7 +17,9 @@ def nodes(open_sandbox):
 
 
 def call(node, status, method, path, body=None, headers=()):
-    return node.client("alice", timeout=60, retry_interval=0.2).expect(status, method, f"/v1/queues/{path}", body, headers)
+    return node.client("alice", timeout=60, retry_interval=0.2).expect(
+        status, method, f"/v1/queues/{path}", body, headers
+    )
 
 
 def create(node, queue, settings, *bodies):
@@ -80,7 +82,10 @@ def test_a_lease_of_0_seconds_expires_on_delivery_and_its_receipt_works_until_th
     create(nodes[0], "zero", ORDERED | {"lease_seconds": 0}, "a1", "a2")
     batches = [receive(node, "zero", max_messages=2, max_per_group=2, wait_seconds=20) for node in nodes]
     for count, batch in enumerate(batches, 1):
-        assert [(it["body"], it["receive_count"], it["lease_remaining_ms"]) for it in batch] == [("a1", count, 0), ("a2", count, 0)]
+        assert [(it["body"], it["receive_count"], it["lease_remaining_ms"]) for it in batch] == [
+            ("a1", count, 0),
+            ("a2", count, 0),
+        ]
     call(nodes[0], 409, "DELETE", lease_path("zero", batches[0][0]))
     call(nodes[0], 204, "DELETE", lease_path("zero", batches[2][0]))
     call(nodes[1], 200, "PATCH", lease_path("zero", batches[2][1]), {"lease_seconds": 600})

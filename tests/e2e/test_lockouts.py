@@ -45,14 +45,21 @@ class Account:
         self.admin("POST", "users", {"username": name, "password": PASSWORD})
         self.log_in()
         if not is_owner:
-            self.admin("PUT", f"users/me/grants/{name}*/{name}", {"permissions": ["send", "receive", "subscribe", "manage"]})
+            self.admin(
+                "PUT", f"users/me/grants/{name}*/{name}", {"permissions": ["send", "receive", "subscribe", "manage"]}
+            )
         for path in self.topic, self.queue, f"{self.queue}-pushed":
             (self.call if is_owner else self.admin)("PUT", path, {})
         self.call("PUT", f"{self.topic}/subscriptions/copy", {})
         self.link, self.webhook = f"{self.topic}/subscriptions/link", f"{self.topic}/subscriptions/copy/push"
         self.schedule, self.queue_webhook = f"{self.queue}/schedules/yearly", f"{self.queue}-pushed/push"
         url = {"url": endpoint.url(f"/{name}")}
-        self.work = {self.link: {"deliver_to": name}, self.webhook: url, self.queue_webhook: url, self.schedule: SCHEDULE}
+        self.work = {
+            self.link: {"deliver_to": name},
+            self.webhook: url,
+            self.queue_webhook: url,
+            self.schedule: SCHEDULE,
+        }
         self.declare()
 
     def log_in(self):
@@ -113,7 +120,9 @@ def test_work_does_not_survive_a_revocation(broker, account, how):
     account.wait_for_delivery("before")
     wait_for_value("the acknowledgment", lambda: bodies(account.admin, account.webhook.removesuffix("/push")), set())
     if how == "keys":
-        assert broker.admin.request("DELETE", f"/v1/{account.user}/api-keys").headers["x-background-work"] == "suspended"
+        assert (
+            broker.admin.request("DELETE", f"/v1/{account.user}/api-keys").headers["x-background-work"] == "suspended"
+        )
     elif how == "reset":
         assert account.reset()["background_work"] == "suspended"
     else:
@@ -142,7 +151,10 @@ def test_lockout_revokes_every_credential_and_lists_what_is_left(broker, account
     assert [(it["resource"], it["suspended"]) for it in work] == [(path, True) for path in sorted(account.work)]
     assert {it["target"] for it in work} == {name, account.work[account.webhook]["url"]}
     assert [(it["kind"], it["name"], it["owner"], it["grantee"]) for it in grants] == [
-        ("pattern", "loot*", name, "alice"), ("pattern", f"{name}*", "alice", name), ("queue", f"loot-{name}", name, "*")]
+        ("pattern", "loot*", name, "alice"),
+        ("pattern", f"{name}*", "alice", name),
+        ("queue", f"loot-{name}", name, "*"),
+    ]
     assert [list(pages(account.admin, f"{account.user}/{it}")) for it in ("work", "related-grants")] == [work, grants]
     broker.wait_for_metric('tertulia_work_suspended{kind="link"}', 1)
 
@@ -150,7 +162,11 @@ def test_lockout_revokes_every_credential_and_lists_what_is_left(broker, account
     broker.admin.expect(404, "POST", "/v1/users/alice/work/resumptions", {"resource": account.link})
     broker.admin.expect(403, "POST", "/v1/users/alice/lockout")
     account.admin("PATCH", account.user, {"disabled": False})
-    for client in broker.client(name), broker.bearer(key), Client(broker.port, broker.ca_file, basic_auth(name, PASSWORD)):
+    for client in (
+        broker.client(name),
+        broker.bearer(key),
+        Client(broker.port, broker.ca_file, basic_auth(name, PASSWORD)),
+    ):
         client.expect(401, "GET", "/v1/users/me")
     account.resume(*account.work)
     account.publish("resumed")
@@ -168,8 +184,9 @@ def test_lockout_lists_the_dead_letter_routes_that_the_user_could_have_set(accou
     for path, target in routes.items():
         account.call("PATCH", path, {"dead_letter_queue": target})
     work = account.lock_out()["work"]["items"]
-    assert [(it["kind"], it["resource"], it["target"], it["suspended"]) for it in work[len(account.work):]] == [
-        ("dead_letter_route", f"{path}/dead-letter-queue", target, False) for path, target in routes.items()]
+    assert [(it["kind"], it["resource"], it["target"], it["suspended"]) for it in work[len(account.work) :]] == [
+        ("dead_letter_route", f"{path}/dead-letter-queue", target, False) for path, target in routes.items()
+    ]
     assert list(pages(account.admin, f"{account.user}/work")) == work
     account.reset()
     account.resume(*(it["resource"] for it in work))
@@ -177,7 +194,9 @@ def test_lockout_lists_the_dead_letter_routes_that_the_user_could_have_set(accou
 
 def test_routine_revocations_suspend_nothing(account):
     account.call("DELETE", "users/me/api-keys")
-    assert "background_work" not in account.call("PATCH", account.user, {"password": PASSWORD, "current_password": PASSWORD})
+    assert "background_work" not in account.call(
+        "PATCH", account.user, {"password": PASSWORD, "current_password": PASSWORD}
+    )
     account.call("DELETE", "sessions/current")
     account.admin("DELETE", f"{account.user}/sessions")
     assert "background_work" not in account.admin("PATCH", account.user, {"password": PASSWORD, "keep_api_keys": True})
@@ -199,7 +218,9 @@ def test_expired_session_suspends_nothing(broker, account, endpoint):
 
 
 def test_declarations_updates_and_imports_resume_nothing(broker, account, endpoint, tmp_path):
-    (tmp_path / "before.json").write_text(golden.run(broker, broker.tokens["alice"], "definitions", "export", "--with-credentials"))
+    (tmp_path / "before.json").write_text(
+        golden.run(broker, broker.tokens["alice"], "definitions", "export", "--with-credentials")
+    )
     account.reset()
     account.declare()
     for call in account.call, account.admin:
@@ -252,6 +273,7 @@ def test_move_task_is_suspended_and_resumed(broker, account):
 
     def state():
         return account.admin("GET", f"{source}/move-tasks")["items"][0]["state"]
+
     assert (state(), bodies(account.admin, source)) == ("suspended", {held["body"]})
     account.resume(f"{source}/move-tasks/{task}")
     wait_for_value("the task", state, "completed")
@@ -282,6 +304,7 @@ def test_retention_and_catch_up_period_run_during_a_suspension(account):
     def skipped_tick():
         view = account.admin("GET", schedule)
         return view.get("last_outcome") == "skipped" and view["last_outcome_at"]
+
     assert waiting() == [{"expired"}] * 2
     skipped_at = wait_until("a tick is skipped", skipped_tick, 150, 1)
     wait_for_value("the waiting messages", waiting, [set()] * 2, timeout=150, interval=1)
@@ -293,19 +316,26 @@ def test_retention_and_catch_up_period_run_during_a_suspension(account):
 
     def sent_ticks():
         return {it["scheduled_at"] for it in listing(account.admin, ticks) if it["scheduled_at"] >= skipped_at}
+
     assert skipped_at not in wait_until("a later tick is sent", sent_ticks, 90, 0.5)
     account.admin("DELETE", schedule)
 
 
 def test_request_from_before_a_reset_cannot_create_work_after_it(broker, account, endpoint):
-    requests = [("PUT", f"{account.link}2", account.work[account.link]), ("PUT", f"{account.schedule}2", SCHEDULE),
-                ("PUT", account.webhook, {"url": endpoint.url("/late")}), ("PATCH", account.schedule, {"cron": "@daily"}),
-                ("POST", f"{account.queue}/move-tasks", {})]
+    requests = [
+        ("PUT", f"{account.link}2", account.work[account.link]),
+        ("PUT", f"{account.schedule}2", SCHEDULE),
+        ("PUT", account.webhook, {"url": endpoint.url("/late")}),
+        ("PATCH", account.schedule, {"cron": "@daily"}),
+        ("POST", f"{account.queue}/move-tasks", {}),
+    ]
     pending = []
     for method, path, body in requests:
         stream, body = broker.connect(), json.dumps(body).encode()
-        stream.sendall(f"{method} /v1/{path} HTTP/1.1\r\nhost: localhost\r\nauthorization: {broker.authorization(account.name)}\r\n"
-                       f"content-type: application/json\r\ncontent-length: {len(body)}\r\nexpect: 100-continue\r\n\r\n".encode())
+        stream.sendall(
+            f"{method} /v1/{path} HTTP/1.1\r\nhost: localhost\r\nauthorization: {broker.authorization(account.name)}\r\n"
+            f"content-type: application/json\r\ncontent-length: {len(body)}\r\nexpect: 100-continue\r\n\r\n".encode()
+        )
         assert b" 100 " in stream.recv(1000)
         pending.append((path, stream, body))
     account.reset()
@@ -329,6 +359,7 @@ def test_lockout_covers_concurrent_work_and_a_node_that_was_down(sandbox):
             if status == 401:
                 return
             created.extend([path] * (status == 201))
+
     with ThreadPoolExecutor(1) as pool:
         thief = pool.submit(create_links)
         wait_until("the thief has a link", lambda: created)
@@ -407,7 +438,10 @@ def test_oidc_token_cannot_grant_to_its_own_user_and_can_be_locked_out(sandbox):
 
 def test_command_line(broker, account, tmp_path):
     def suggestions(output):
-        return [shlex.split(it) for it in re.findall(r"(?m)tertulia (user .*)$", output.replace("RESOURCE", account.link))]
+        return [
+            shlex.split(it) for it in re.findall(r"(?m)tertulia (user .*)$", output.replace("RESOURCE", account.link))
+        ]
+
     output = run(broker, "user", "lockout", account.name)
     assert all(path in output for path in account.work) and f"{account.name}*" in output
     reset, enable, resume = suggestions(output)

@@ -16,7 +16,9 @@ def nodes(open_sandbox):
 
 
 def call(node, status, method, path, body=None, headers=()):
-    return node.client("alice", timeout=60, retry_interval=0.2).expect(status, method, f"/v1/queues/{path}", body, headers)
+    return node.client("alice", timeout=60, retry_interval=0.2).expect(
+        status, method, f"/v1/queues/{path}", body, headers
+    )
 
 
 def send(node, queue, *bodies):
@@ -44,14 +46,21 @@ def test_a_long_poll_at_max_in_flight_gets_capacity_that_another_node_frees(node
     assert receive(nodes[1], event, wait_seconds=1) == []
     with ThreadPoolExecutor() as pool:
         for index, node in enumerate(nodes):
-            poll, other, lease = start_long_poll(pool, node, event), nodes[index - 1], f"{event}/leases/{held['receipt']}"
+            poll, other, lease = (
+                start_long_poll(pool, node, event),
+                nodes[index - 1],
+                f"{event}/leases/{held['receipt']}",
+            )
             assert receive(other, event) == [] and not poll.done()
-            call(other, *{
-                "ack": (204, "DELETE", lease),
-                "release": (204, "POST", f"{lease}/releases", {"outcome": "failed"}),
-                "expiry": (200, "PATCH", lease, {"lease_seconds": 1}),
-                "raise": (200, "PATCH", event, {"max_in_flight": index + 2}),
-            }[event])
+            call(
+                other,
+                *{
+                    "ack": (204, "DELETE", lease),
+                    "release": (204, "POST", f"{lease}/releases", {"outcome": "failed"}),
+                    "expiry": (200, "PATCH", lease, {"lease_seconds": 1}),
+                    "raise": (200, "PATCH", event, {"max_in_flight": index + 2}),
+                }[event],
+            )
             [held] = poll.result()
 
 
@@ -59,7 +68,9 @@ def test_concurrent_receives_do_not_exceed_max_in_flight(nodes):
     call(nodes[0], 201, "PUT", "crowded", {"max_in_flight": 3})
     send(nodes[0], "crowded", *["x"] * 50)
     # Receives with different lease durations are not coalesced.
-    batches = run_concurrently(16, lambda index: receive(nodes[index % 4], "crowded", max_messages=2, lease_seconds=600 + index))
+    batches = run_concurrently(
+        16, lambda index: receive(nodes[index % 4], "crowded", max_messages=2, lease_seconds=600 + index)
+    )
     assert sum(map(len, batches)) == 3
 
 

@@ -53,7 +53,7 @@ def test_message_is_either_consumed_or_moved(node, client, operation):
     target = Source(client, "queues/target", dead_letter_queue="source")
     bodies = [str(number) for number in range(600)]
     for start in range(0, len(bodies), 100):
-        (source if operation == "moves" else target).send(*bodies[start:start + 100])
+        (source if operation == "moves" else target).send(*bodies[start : start + 100])
     while messages := target.receive():
         releases = [{"receipt": message["receipt"], "outcome": "poison"} for message in messages]
         target.call(200, "POST", "/settlements", {"release": releases})
@@ -103,7 +103,10 @@ def test_redrive_finds_dead_letters_behind_ordinary_messages(client):
     queue.send("keyed", dedup_id="1")
     for message in queue.receive():
         queue.poison(message)
-    wait_until("the dead letters have arrived", lambda: [dead.call(200, "GET")["stats"][it] for it in ("ready", "dead")] == [700, 2])
+    wait_until(
+        "the dead letters have arrived",
+        lambda: [dead.call(200, "GET")["stats"][it] for it in ("ready", "dead")] == [700, 2],
+    )
     assert dead.call(200, "POST", "/redrives", {}) == {"moved_count": 2, "remaining_count": 0, "skipped_count": 0}
     assert sorted(queue.consume(2)) == ["keyed", "numbered"]
 
@@ -113,7 +116,9 @@ def test_redrive_command_continues_after_interrupted_request(node, client):
     queue.send(*["x" * 1000] * 10)
     for message in queue.receive():
         queue.poison(message)
-    wait_until("the dead letters have arrived", lambda: dead.call(200, "GET")["stats"]["dead"] == 10 and not queue.states())
+    wait_until(
+        "the dead letters have arrived", lambda: dead.call(200, "GET")["stats"]["dead"] == 10 and not queue.states()
+    )
     queue.call(200, "PATCH", body={"max_bytes": 3000})
 
     def hook(_path, _body, forward):
@@ -122,11 +127,15 @@ def test_redrive_command_continues_after_interrupted_request(node, client):
         result = json.loads(forward().body)
         result["remaining_count"] = min(result["remaining_count"], 1)
         return types.SimpleNamespace(status=200, body=json.dumps(result).encode())
+
     moved = dead.call(200, "POST", "/redrives", {})["moved_count"]
     for path, body in (("/redrives", {}), ("/moves", {"to": "jobs"})):
         assert "3000 bytes in the destination" in dead.call(429, "POST", path, body)["detail"]
-    env = {"TERTULIA_TOKEN": node.tokens["alice"], "TERTULIA_ENDPOINT": Interceptor(node, hook).url,
-           "HOME": str(node.sandbox.directory)}
+    env = {
+        "TERTULIA_TOKEN": node.tokens["alice"],
+        "TERTULIA_ENDPOINT": Interceptor(node, hook).url,
+        "HOME": str(node.sandbox.directory),
+    }
     output = subprocess.check_output([node.binary, "redrive", "dead"], env=env, text=True, timeout=120)
     assert output == f"{10 - moved} dead letters redriven, 0 remaining\n"
 
@@ -151,7 +160,7 @@ def test_group_order_is_preserved_through_links_and_subscriptions(client):
     direct = Source(client, "topics/feed/subscriptions/direct", ordering="group")
     bodies = [str(number) for number in range(301)]
     for start in range(0, 300, 100):
-        topic.send(*bodies[start:start + 100], group_id="g")
+        topic.send(*bodies[start : start + 100], group_id="g")
     link.call(200, "PATCH", body={"paused": False})
     topic.send(bodies[-1], group_id="g")
     assert queue.consume(len(bodies)) == bodies
@@ -190,6 +199,7 @@ def test_delay_and_ttl_survive_cluster_growth(sandbox):
 
 def race(queue, nodes, key, **fields):
     """Sends a different body under one key through each node, and checks that exactly one send wins."""
+
     def send(number):
         body = {"messages": [{"body": str(number), "dedup_id": key, **fields}]}
         return nodes[number].client("alice").request("POST", f"{queue.path}/messages", body).status

@@ -86,27 +86,43 @@ def test_every_alert_has_a_runbook():
         assert rule["annotations"]["runbook"] == f"docs/alerts.md#{rule['alert'].lower()}"
 
 
-@pytest.mark.parametrize(("alert", "metric", "healthy", "unhealthy"), [
-    ("TertuliaHighMessageAge", "tertulia_oldest_message_age_seconds", 3600, 3601),
-    ("TertuliaConsumersFailing", "tertulia_queues_failing", 0, 1),
-    ("TertuliaLinkCongested", "tertulia_peers_congested", 0, 1),
-    ("TertuliaLinkBlocked", "tertulia_links_blocked", 0, 1),
-    ("TertuliaDiskStalled", "tertulia_disk_stalled", 0, 1),
-    ("TertuliaDiskSlow", "tertulia_disk_slow", 0, 1),
-    ("TertuliaGossipMissing", "tertulia_gossip_isolated", 0, 1),
-])
+@pytest.mark.parametrize(
+    ("alert", "metric", "healthy", "unhealthy"),
+    [
+        ("TertuliaHighMessageAge", "tertulia_oldest_message_age_seconds", 3600, 3601),
+        ("TertuliaConsumersFailing", "tertulia_queues_failing", 0, 1),
+        ("TertuliaLinkCongested", "tertulia_peers_congested", 0, 1),
+        ("TertuliaLinkBlocked", "tertulia_links_blocked", 0, 1),
+        ("TertuliaDiskStalled", "tertulia_disk_stalled", 0, 1),
+        ("TertuliaDiskSlow", "tertulia_disk_slow", 0, 1),
+        ("TertuliaGossipMissing", "tertulia_gossip_isolated", 0, 1),
+    ],
+)
 def test_alert_fires_once_its_condition_has_lasted(sandbox, alert, metric, healthy, unhealthy):
     """The metric is healthy for 20 simulated minutes, then unhealthy for 10."""
     check_alert(sandbox, alert, metric, f"{healthy}+0x20 {unhealthy}+0x10", "1m", {"20m": 0, "21m": 0, "30m": 1})
 
 
 def test_panic_alert_fires_at_once_and_clears(sandbox):
-    check_alert(sandbox, "TertuliaTaskPanicked", "tertulia_task_panics_total", "0+0x5 1+0x30", "1m", {"5m": 0, "6m": 1, "30m": 0})
+    check_alert(
+        sandbox,
+        "TertuliaTaskPanicked",
+        "tertulia_task_panics_total",
+        "0+0x5 1+0x30",
+        "1m",
+        {"5m": 0, "6m": 1, "30m": 0},
+    )
 
 
 def test_one_expiry_raises_an_alert(sandbox):
-    check_alert(sandbox, "TertuliaMessagesExpired", "tertulia_messages_expired_total", "0+0x20 1+0x20", "1m",
-                {"20m": 0, "21m": 1, "40m": 0})
+    check_alert(
+        sandbox,
+        "TertuliaMessagesExpired",
+        "tertulia_messages_expired_total",
+        "0+0x20 1+0x20",
+        "1m",
+        {"20m": 0, "21m": 1, "40m": 0},
+    )
 
 
 def test_stale_backup_alert_survives_a_restart(sandbox):
@@ -117,12 +133,16 @@ def test_stale_backup_alert_survives_a_restart(sandbox):
 
 def check_alert(sandbox, alert, metric, values, interval, firing_counts):
     query = f'count(ALERTS{{alertname="{alert}", alertstate="firing"}}) or vector(0)'
-    checks = [{"expr": query, "eval_time": time, "exp_samples": [{"labels": "{}", "value": count}]}
-              for time, count in firing_counts.items()]
+    checks = [
+        {"expr": query, "eval_time": time, "exp_samples": [{"labels": "{}", "value": count}]}
+        for time, count in firing_counts.items()
+    ]
     series = {"series": metric + '{instance="a"}', "values": values}
     test = {"interval": interval, "input_series": [series], "promql_expr_test": checks}
     path = sandbox.directory / "test.json"
-    path.write_text(json.dumps({"rule_files": [str(DOCKER / "alerts.yml")], "evaluation_interval": interval, "tests": [test]}))
+    path.write_text(
+        json.dumps({"rule_files": [str(DOCKER / "alerts.yml")], "evaluation_interval": interval, "tests": [test]})
+    )
     sandbox.check("promtool", ["promtool", "test", "rules", str(path)], timeout=60)
 
 

@@ -66,8 +66,11 @@ def test_key_sees_only_listed_names(node):
     key = add_key(node, owner, queues=["a.*"], topics=["a.in"])
     queues_only = add_key(node, owner, queues=["a.in"])
     # The stats table is cached, so alternate between the credentials of one user.
-    for client, expected in ((owner, ["a-hidden", "a-hidden/s", "a.in", "a.in/s"]), (key, ["a.in", "a.in/s"]),
-                             (queues_only, ["a.in"])):
+    for client, expected in (
+        (owner, ["a-hidden", "a-hidden/s", "a.in", "a.in/s"]),
+        (key, ["a.in", "a.in/s"]),
+        (queues_only, ["a.in"]),
+    ):
         assert names(client, "stats") == expected
     for path in ("queues", "queues?owner=me", "queues?include=stats", "topics", "topics?owner=me", "stats?kind=topic"):
         assert names(key, path) == ["a.in"], path
@@ -77,14 +80,24 @@ def test_key_sees_only_listed_names(node):
 
     def peak(client):
         return max(sample["ready"] for sample in client.expect(200, "GET", "/v1/stats/history")["samples"])
+
     wait_until("the history has all four messages", lambda: peak(owner) == 4, 90)
     assert (peak(key), peak(queues_only)) == (2, 1)
 
     # An unlisted name gets the same response whether or not it exists.
     for name in ("a-hidden", "a-missing"):
-        for method, path, body in (("GET", "", None), ("PUT", "", {}), ("PATCH", "", {}), ("DELETE", "", None),
-                                   ("DELETE", "/messages", None), ("POST", "/leases", {}), ("DELETE", "/grants/*", None),
-                                   ("GET", "/schedules", None), ("DELETE", "/schedules/s", None), ("GET", "/push", None)):
+        for method, path, body in (
+            ("GET", "", None),
+            ("PUT", "", {}),
+            ("PATCH", "", {}),
+            ("DELETE", "", None),
+            ("DELETE", "/messages", None),
+            ("POST", "/leases", {}),
+            ("DELETE", "/grants/*", None),
+            ("GET", "/schedules", None),
+            ("DELETE", "/schedules/s", None),
+            ("GET", "/push", None),
+        ):
             assert "do not include the queue" in key.expect(403, method, f"/v1/queues/{name}{path}", body)["detail"]
         for method in ("GET", "PUT", "DELETE"):
             key.expect(403, method, f"/v1/topics/{name}/subscriptions/s")
@@ -116,7 +129,9 @@ def test_key_cannot_target_or_learn_unlisted_names(node):
     send(owner, "queues/b-hidden")
     poison(owner, "queues/b-hidden")
     for queue in ("b.in", "b.dead"):
-        wait_until(f"{queue} has a message", lambda: owner.expect(200, "GET", f"/v1/queues/{queue}/messages")["items"], 60)
+        wait_until(
+            f"{queue} has a message", lambda: owner.expect(200, "GET", f"/v1/queues/{queue}/messages")["items"], 60
+        )
     redriven = key.expect(200, "POST", "/v1/queues/b.dead/redrives", {})
     assert (redriven["moved_count"], redriven["skipped_count"]) == (0, 1)
 
@@ -157,6 +172,7 @@ def test_websocket_applies_the_limits_to_every_frame(node):
             payload = reader.read(int.from_bytes(reader.read(2), "big") if length == 126 else length)
             if opcode == 0x81 and (reply := json.loads(payload)).get("ref") == 1:
                 return reply["status"]
+
     messages = [{"body": "a"}]
     assert status(op="send", queue="c.in", messages=messages) in SUCCESS
     assert status(op="send", queue="c-hidden", messages=messages) == 403
@@ -178,7 +194,12 @@ def test_pattern_grant_follows_owner_and_grantee(node):
     grant(owner, "d.*", "d-grantee", "send", "publish")
     create(owner, "queues/d.later", "queues/d-other", "topics/d.later")
     create(successor, "queues/d.claimed")
-    for path, status in (("queues/d.later", 201), ("topics/d.later", 201), ("queues/d-other", 403), ("queues/d.claimed", 403)):
+    for path, status in (
+        ("queues/d.later", 201),
+        ("topics/d.later", 201),
+        ("queues/d-other", 403),
+        ("queues/d.claimed", 403),
+    ):
         send(grantee, path, status)
     assert names(grantee, "queues") == names(grantee, "stats") == ["d.later"]
     assert grantee.expect(200, "GET", "/v1/queues/d.later")["my_permissions"] == ["send"]
@@ -217,7 +238,10 @@ def test_refused_deletion_names_only_what_the_key_covers(node):
     limited = add_key(node, owner, scopes=["manage"], queues=["leaver.jobs"])
     assert "leaver.news" not in limited.expect(409, "DELETE", drain)["detail"]
     # The link relies on a pattern grant, which would be deleted with its owner.
-    assert "`leaver.news/link`" in node.admin.expect(409, "DELETE", "/v1/users/leaver?owned=transfer&new_owner=root")["detail"]
+    assert (
+        "`leaver.news/link`"
+        in node.admin.expect(409, "DELETE", "/v1/users/leaver?owned=transfer&new_owner=root")["detail"]
+    )
 
 
 def test_revoking_a_pattern_grant_stops_links_and_long_polls(node):
@@ -228,13 +252,19 @@ def test_revoking_a_pattern_grant_stops_links_and_long_polls(node):
     create(grantee, link, deliver_to="e.target")
     send(owner, "topics/e.news")
     assert receive(owner, "queues/e.target")["topic"] == "e.news"
-    for permissions, status in ((["subscribe"], "suspended"), (["send"], "suspended"), (["subscribe", "send"], "active")):
+    for permissions, status in (
+        (["subscribe"], "suspended"),
+        (["send"], "suspended"),
+        (["subscribe", "send"], "active"),
+    ):
         grant(owner, "e.*", "e-grantee", *permissions)
         assert grantee.expect(200, "GET", f"/v1/{link}")["status"] == status, permissions
 
     grant(owner, "e-*", "*", "receive")
     poll = node.client("e-grantee", timeout=60).send("POST", "/v1/queues/e-polled/leases", {"wait_seconds": 30})
-    wait_until("the poll waits", lambda: owner.expect(200, "GET", "/v1/queues/e-polled")["stats"]["consumers_waiting"], 15)
+    wait_until(
+        "the poll waits", lambda: owner.expect(200, "GET", "/v1/queues/e-polled")["stats"]["consumers_waiting"], 15
+    )
     owner.expect(204, "DELETE", "/v1/users/me/grants/e-*/*")
     send(owner, "queues/e-polled")
     assert poll.getresponse().status == 403

@@ -55,7 +55,9 @@ class Workload:
                 bodies = [f"{client.port}-{batch}-{index}" for index in range(BATCH_SIZE)]
                 self._attempted.update(bodies)
                 with contextlib.suppress(*NETWORK_ERRORS):
-                    response = client.request("POST", f"{QUEUE}/messages", {"messages": [{"body": it} for it in bodies]})
+                    response = client.request(
+                        "POST", f"{QUEUE}/messages", {"messages": [{"body": it} for it in bodies]}
+                    )
                     if response.status == 201 and not response.json.get("failed_count"):
                         self._confirmed.update(bodies)
 
@@ -88,8 +90,11 @@ class Workload:
         received = []
 
         def receive():
-            received.extend(message["body"] for message in call(consumer, 200, "POST", f"{QUEUE}/leases", request)["messages"])
+            received.extend(
+                message["body"] for message in call(consumer, 200, "POST", f"{QUEUE}/leases", request)["messages"]
+            )
             return self._confirmed <= set(received)
+
         wait_until(lambda: f"{len(self._confirmed - set(received))} more messages are delivered", receive)
         assert len(set(received)) == len(received), "a message was delivered twice"
         assert set(received) <= self._attempted, "a message was changed"
@@ -116,16 +121,19 @@ def start(nodes):
 
 def wait_for_members(nodes):
     """Waits until exactly these nodes are the members, and no layout change is in progress."""
+
     def is_complete():
         layout = call(nodes[0], 200, "GET", "/v1/cluster/layout")
         ids = {call(node, 200, "GET", "/v1/cluster")["node"] for node in nodes}
         return not layout.get("change") and {member["node"] for member in layout["members"]} == ids
+
     wait_until("the layout is complete", is_complete, RECOVERY_SECONDS, interval=1)
 
 
 def wait_until_down(observer, count):
     def count_down():
         return sum(member["state"] != "alive" for member in call(observer, 200, "GET", "/v1/cluster")["members"])
+
     wait_until(f"{count} members are reported as down", lambda: count_down() == count, interval=0.5)
 
 
@@ -159,7 +167,13 @@ def test_removing_a_member_during_a_partition_and_kills_loses_nothing(cluster):
     workload.check_listings([lagging])
     faults.clear()
     wait_for_members([survivor, isolated, lagging, restarted])
-    call(survivor, 202, "POST", "/v1/cluster/layout/changes", {"kind": "join", "node": removed.spawn().wait_for_non_member_id()})
+    call(
+        survivor,
+        202,
+        "POST",
+        "/v1/cluster/layout/changes",
+        {"kind": "join", "node": removed.spawn().wait_for_non_member_id()},
+    )
     removed.wait_until_ready(RECOVERY_SECONDS, interval=0.5)
     workload.finish(without=[restarted, survivor])
 
@@ -205,9 +219,14 @@ def corrupt_two_nodes(cluster, stop, corrupt):
 
 
 # After a kill, the damaged records have not been applied to the tables. After a shutdown, they only hold message bodies.
-@pytest.mark.parametrize("stop, corrupt", [
-    (Node.kill, flip_journal_bits), (Node.stop, flip_journal_bits), (Node.kill, truncate_journal),
-])
+@pytest.mark.parametrize(
+    "stop, corrupt",
+    [
+        (Node.kill, flip_journal_bits),
+        (Node.stop, flip_journal_bits),
+        (Node.kill, truncate_journal),
+    ],
+)
 def test_corrupt_messages_on_two_nodes_lose_nothing(cluster, stop, corrupt):
     """NATS issue 7549."""
     corrupt_two_nodes(cluster, stop, corrupt)

@@ -22,6 +22,7 @@ def member_of(observer, node):
 
 def wait_for_usage(observer, node):
     """Waits until the reported memory is that of the node's process, and returns the usage."""
+
     def matching_usage():
         usage = member_of(observer, node).get("usage")
         return usage and usage["memory_bytes"] == pytest.approx(node.memory(), rel=0.1) and usage
@@ -31,15 +32,21 @@ def wait_for_usage(observer, node):
 
 def status_row(sandbox, observer, node):
     """Returns the cells of a node's row in `tertulia cluster status`, by column header."""
-    env = {"TERTULIA_ENDPOINT": observer.url, "TERTULIA_CA": str(observer.ca_file),
-           "TERTULIA_TOKEN": observer.tokens["alice"], "XDG_CONFIG_HOME": str(sandbox.directory / "profile")}
+    env = {
+        "TERTULIA_ENDPOINT": observer.url,
+        "TERTULIA_CA": str(observer.ca_file),
+        "TERTULIA_TOKEN": observer.tokens["alice"],
+        "XDG_CONFIG_HOME": str(sandbox.directory / "profile"),
+    }
     name = f"status-{time.monotonic_ns()}"
     sandbox.run(name, [sandbox.binary, "cluster", "status"], 60, env=env)
 
     lines = sandbox.log(name).splitlines()
     header = next(line for line in lines if line.startswith("NODE"))
     row = next(line for line in lines if f":{node.port} " in line)
-    return {it[1]: row[it.start():it.end() if it[2] else None].strip() for it in re.finditer(r"(\S.*?)( {2,}|$)", header)}
+    return {
+        it[1]: row[it.start() : it.end() if it[2] else None].strip() for it in re.finditer(r"(\S.*?)( {2,}|$)", header)
+    }
 
 
 @pytest.mark.gate

@@ -36,7 +36,12 @@ def provider(open_sandbox, node_modules):
 def node(provider):
     node = provider.sandbox.node(**provider.settings()).start()
     alice, bob = node.register("alice"), node.register("bob")
-    for client, path in [(alice, "queues/orders.eu"), (alice, "queues/payroll"), (alice, "topics/orders.news"), (bob, "queues/orders.bob")]:
+    for client, path in [
+        (alice, "queues/orders.eu"),
+        (alice, "queues/payroll"),
+        (alice, "topics/orders.news"),
+        (bob, "queues/orders.bob"),
+    ]:
         client.expect(201, "PUT", f"/v1/{path}", {})
     node.wait_for_metric("tertulia_oidc_keys", 2)
     return node
@@ -51,7 +56,10 @@ def test_groups_map_to_the_admin_role_and_to_grants(provider, node):
     node.bearer(provider.sign("operators", "staff")).expect(403, "GET", "/v1/users")
     node.admin.expect(403, "PATCH", "/v1/users/alice", {"roles": []})
     billing.expect(201, "POST", "/v1/queues/orders.eu/messages", MESSAGE)
-    assert billing.expect(200, "POST", "/v1/queues/orders.eu/leases", {"auto_ack": True})["messages"][0]["sender"] == "oidc.billing"
+    assert (
+        billing.expect(200, "POST", "/v1/queues/orders.eu/leases", {"auto_ack": True})["messages"][0]["sender"]
+        == "oidc.billing"
+    )
     for queue in "payroll", "orders.bob":
         billing.expect(403, "POST", f"/v1/queues/{queue}/messages", MESSAGE)
     assert [it["name"] for it in billing.expect(200, "GET", "/v1/queues")["items"]] == ["orders.eu"]
@@ -75,11 +83,17 @@ def test_forged_tokens_are_rejected(provider, node):
         "alg none": (encode({"alg": "none"}) + f".{payload}.", "unsigned"),
         "alg NONE with a signature": (encode({"alg": "NONE", "kid": "rsa"}) + f".{payload}.{signature}", "unsigned"),
         "no signature": (f"{header}.{payload}.", "invalid signature"),
-        "HMAC with the public key": (confused + "." + encode(hmac.digest(public_key, confused.encode(), "sha256")), "algorithm"),
+        "HMAC with the public key": (
+            confused + "." + encode(hmac.digest(public_key, confused.encode(), "sha256")),
+            "algorithm",
+        ),
         "RS256 with an EC key": (sign(header={"kid": "ec"}), "algorithm"),
         "another payload": (f"{header}.{sign(exp=now + 9999).split('.')[1]}.{signature}", "invalid signature"),
         "another key": (sign(key="other", header={"kid": "rsa"}), "invalid signature"),
-        "an embedded key": (sign(key="other", header={"kid": None, "jwk": own_key, "jku": provider.issuer}), "invalid signature"),
+        "an embedded key": (
+            sign(key="other", header={"kid": None, "jwk": own_key, "jku": provider.issuer}),
+            "invalid signature",
+        ),
         "unknown key": (sign(key="other"), "unknown key"),
         "crit": (sign(header={"crit": ["b64"], "b64": True}), "crit"),
         "wrong issuer": (sign(iss=provider.issuer + "/"), "another issuer"),
@@ -97,12 +111,18 @@ def test_forged_tokens_are_rejected(provider, node):
     } | {f"no {claim}": (sign(**{claim: None}), "lacks") for claim in ("iss", "aud", "exp")}
     for name, (token, reason) in forged.items():
         response = node.bearer(token).request("GET", ME)
-        assert (response.status, response.code) == (401, "unauthenticated") and reason in response.json["detail"], (name, response)
+        assert (response.status, response.code) == (401, "unauthenticated") and reason in response.json["detail"], (
+            name,
+            response,
+        )
     node.admin.expect(404, "GET", "/v1/users/oidc.forger")
     assert status(node, genuine) == status(node, sign(aud=["console", "tertulia"], nbf=now + 5)) == 200
     wait_until("the audit log names the token", lambda: 'credential="token/' in node.log())
     for cause in "has expired", "has no group":
-        wait_until(f"the audit log says that a token {cause}", lambda: re.search(rf"subject=\S+; the token {cause}", node.log()))
+        wait_until(
+            f"the audit log says that a token {cause}",
+            lambda: re.search(rf"subject=\S+; the token {cause}", node.log()),
+        )
     assert signature not in node.log()
 
 
@@ -114,7 +134,10 @@ def test_names_cannot_be_taken_over(provider, node):
     second.expect(401, "GET", ME)
     wait_until("the second subject is limited", lambda: second.request("GET", ME).status == 429, timeout=60, interval=0)
     second.close()
-    assert "123 characters" in node.bearer(provider.sign("long", "staff", preferred_username="a" * 124)).expect(401, "GET", ME)["detail"]
+    assert (
+        "123 characters"
+        in node.bearer(provider.sign("long", "staff", preferred_username="a" * 124)).expect(401, "GET", ME)["detail"]
+    )
     for subject, name in ("zhang", "\u5f20\u4f1f"), ("li", "\u674e\u660e"):
         user = node.bearer(provider.sign(subject, "staff", preferred_username=name))
         assert user.expect(200, "GET", ME)["username"] == f"oidc.{subject}"
@@ -196,7 +219,9 @@ def test_polls_and_streams_end_when_the_token_expires(provider, node):
 def test_forged_tokens_cannot_flood_the_node_or_the_provider(provider, node):
     known, before, started = provider.sign("6", "staff"), fetches(node), time.monotonic()
     assert status(node, known) == 200
-    attacker = node.bearer(provider.sign("6", "staff", key="other", header={"kid": "rsa"}), source="127.0.0.9", keep_alive=True)
+    attacker = node.bearer(
+        provider.sign("6", "staff", key="other", header={"kid": "rsa"}), source="127.0.0.9", keep_alive=True
+    )
     wait_until("the attacker is limited", lambda: attacker.request("GET", ME).status == 429, timeout=60, interval=0)
     attacker.close()
     assert status(node, known, source="127.0.0.9") == 200
@@ -208,8 +233,14 @@ def test_forged_tokens_cannot_flood_the_node_or_the_provider(provider, node):
 @pytest.mark.gate
 def test_the_cli_and_the_library_accept_a_token(provider, node, tmp_path):
     def run(*command, token="", **env):
-        env |= {"TERTULIA_PROFILE": str(tmp_path / "profile.json"), "TERTULIA_ENDPOINT": node.url, "TERTULIA_CA": str(node.ca_file)}
-        return subprocess.run(command, input=token, env=env, text=True, timeout=60, stdout=subprocess.PIPE, stderr=subprocess.STDOUT).stdout
+        env |= {
+            "TERTULIA_PROFILE": str(tmp_path / "profile.json"),
+            "TERTULIA_ENDPOINT": node.url,
+            "TERTULIA_CA": str(node.ca_file),
+        }
+        return subprocess.run(
+            command, input=token, env=env, text=True, timeout=60, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        ).stdout
 
     token, expired = provider.issue("billing"), provider.sign("billing", "billing", exp=1)
     assert "orders.eu" in run(node.binary, "queue", "list", TERTULIA_TOKEN=token)
@@ -227,7 +258,9 @@ def test_first_requests_on_several_nodes_create_one_user(provider, sandbox):
     token = provider.sign("7", scope="openid operators")
     users = run_concurrently(6, lambda index: nodes[index % 3].bearer(token, retry_interval=0.2).expect(200, "GET", ME))
     assert len({user["etag"] for user in users}) == 1
-    assert nodes[0].register("alice").expect(200, "GET", ME)["roles"] == ["admin"], "the first local user is the administrator"
+    assert nodes[0].register("alice").expect(200, "GET", ME)["roles"] == ["admin"], (
+        "the first local user is the administrator"
+    )
 
 
 def test_key_rotation_and_outage(sandbox, node_modules):
@@ -283,7 +316,9 @@ def test_a_token_without_a_key_id_is_checked_against_each_key(provider, sandbox)
 def test_the_provider_must_be_trusted(provider, sandbox):
     def doctor(**changes):
         node = sandbox.node(**provider.settings(**changes))
-        result = subprocess.run([node.binary, "doctor"], env=node.environment(), text=True, timeout=90, capture_output=True)
+        result = subprocess.run(
+            [node.binary, "doctor"], env=node.environment(), text=True, timeout=90, capture_output=True
+        )
         return result.stdout
 
     assert "signing keys: 2" in doctor(JWKS_URL=provider.issuer + "/jwks")

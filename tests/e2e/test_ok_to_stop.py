@@ -17,10 +17,19 @@ def test_ok_to_stop_follows_the_other_members(cluster, pytestconfig):
     admin = first.admin
 
     def run(node_id, *flags):
-        env = {"TERTULIA_ENDPOINT": f"https://localhost:{first.port}", "TERTULIA_CA": str(first.ca_file),
-               "TERTULIA_TOKEN": first.tokens["alice"], "XDG_CONFIG_HOME": f"{first.data_dir}-profile"}
-        return subprocess.run([pytestconfig.option.binary, "cluster", "ok-to-stop", node_id, *flags],
-                              env=os.environ | env, capture_output=True, text=True, timeout=60)
+        env = {
+            "TERTULIA_ENDPOINT": f"https://localhost:{first.port}",
+            "TERTULIA_CA": str(first.ca_file),
+            "TERTULIA_TOKEN": first.tokens["alice"],
+            "XDG_CONFIG_HOME": f"{first.data_dir}-profile",
+        }
+        return subprocess.run(
+            [pytestconfig.option.binary, "cluster", "ok-to-stop", node_id, *flags],
+            env=os.environ | env,
+            capture_output=True,
+            text=True,
+            timeout=60,
+        )
 
     def check(node_id):
         return admin.expect(200, "GET", f"/v1/cluster/nodes/{node_id}/ok-to-stop")
@@ -52,6 +61,10 @@ def test_ok_to_stop_follows_the_other_members(cluster, pytestconfig):
 
     admin.expect(201, "PUT", "/v1/queues/single", {"replicas": 1})
     admin.expect(201, "PUT", "/v1/queues/pair", {"replicas": 2})
-    wait_until("each replica of these queues is needed",
-               lambda: sorted(name for it in ids for name in check(it)["unavailable"])
-               == ["queues/pair", "queues/pair", "queues/single"])
+    wait_until(
+        "each replica of these queues is needed",
+        lambda: (
+            sorted(name for it in ids for name in check(it)["unavailable"])
+            == ["queues/pair", "queues/pair", "queues/single"]
+        ),
+    )

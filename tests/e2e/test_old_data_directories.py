@@ -77,8 +77,15 @@ def test_stores_are_not_merged(sandbox, version):
     current.register("alice")
     current.stop()
 
-    for target, source, refused in (current, first, first), (first, current, first), (first, second, first), (first, second, second):
-        expect_rejection(target, refused.data_dir, "cluster", "recover", "--yes", "--merge-from", source.data_dir / "store")
+    for target, source, refused in (
+        (current, first, first),
+        (first, current, first),
+        (first, second, first),
+        (first, second, second),
+    ):
+        expect_rejection(
+            target, refused.data_dir, "cluster", "recover", "--yes", "--merge-from", source.data_dir / "store"
+        )
 
     # A recovery would have revoked this session.
     current.start().admin.expect(200, "GET", "/v1/users/me")

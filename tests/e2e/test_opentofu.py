@@ -17,7 +17,9 @@ TOOLS = ROOT / "target/e2e/opentofu"
 TIMEOUT_SECONDS = 600
 
 
-@pytest.mark.skipif(not TOOLS.is_dir(), reason="run `tests/e2e/run.sh tests/e2e/test_opentofu.py`, which needs micromamba")
+@pytest.mark.skipif(
+    not TOOLS.is_dir(), reason="run `tests/e2e/run.sh tests/e2e/test_opentofu.py`, which needs micromamba"
+)
 @pytest.mark.timeout(1800)
 def test_configuration_applies_without_drift(sandbox, cluster, tripwire):
     node = cluster.nodes[0]
@@ -26,7 +28,9 @@ def test_configuration_applies_without_drift(sandbox, cluster, tripwire):
     sns, sqs = (boto_client(node, key, attempts=5, service=service) for service in ("sns", "sqs"))
     # With an override, OpenTofu needs neither `init` nor a registry.
     [provider] = TOOLS.glob("plugins/*/hashicorp/aws/*/*")
-    (sandbox.directory / ".tofurc").write_text(f'provider_installation {{ dev_overrides {{ "hashicorp/aws" = "{provider}" }} }}')
+    (sandbox.directory / ".tofurc").write_text(
+        f'provider_installation {{ dev_overrides {{ "hashicorp/aws" = "{provider}" }} }}'
+    )
 
     def tofu(*arguments):
         process = sandbox.spawn("tofu", [TOOLS / "bin/tofu", *arguments, "-no-color", "-input=false"], env)
@@ -49,7 +53,11 @@ def test_configuration_applies_without_drift(sandbox, cluster, tripwire):
         [message] = sqs.receive_message(QueueUrl=queue, WaitTimeSeconds=20, MaxNumberOfMessages=10)["Messages"]
         assert json.loads(message["Body"])["Message"] == kind
 
-    apply(re.sub(r"filter_policy .*", "raw_message_delivery = true", configuration).replace('team = "shop"', 'owner = "cafe"'))
+    apply(
+        re.sub(r"filter_policy .*", "raw_message_delivery = true", configuration).replace(
+            'team = "shop"', 'owner = "cafe"'
+        )
+    )
     assert "0 added, 3 changed, 0 destroyed" in sandbox.log("tofu")
     tofu("destroy", "-auto-approve")
     assert sns.list_topics()["Topics"] == sqs.list_queues().get("QueueUrls", []) == []

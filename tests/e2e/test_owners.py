@@ -101,7 +101,9 @@ def test_every_way_to_create_is_checked(sandbox, rule):
     put(bob, 201, "queues/old")
     put(carol, 201, "topics/old")
     if rule == "reservation":
-        assert "queue old, owned by bob\n  topic old, owned by oidc.carol" in run(node, "reservation", "create", "*", "alice")
+        assert "queue old, owned by bob\n  topic old, owned by oidc.carol" in run(
+            node, "reservation", "create", "*", "alice"
+        )
     else:
         for user in "bob", "oidc.carol":
             run(node, "user", "update", user, "--can-create", "false")
@@ -109,7 +111,11 @@ def test_every_way_to_create_is_checked(sandbox, rule):
     for user in bob, carol:
         put(user, 403, "queues/new", idle_seconds=60)
         put(user, 403, "topics/new")
-    for route in "createQueue?nameQueue=new", "createTopic?nameTopic=new", "vinculateQueue?nameExchange=new&nameQueue=old":
+    for route in (
+        "createQueue?nameQueue=new",
+        "createTopic?nameTopic=new",
+        "vinculateQueue?nameExchange=new&nameQueue=old",
+    ):
         bob.expect(403, "POST", f"/{route}")
     with raises("AccessDenied", 403):
         boto_client(node, create_key(node, "bob")).create_queue(QueueName="new")
@@ -144,9 +150,14 @@ def test_new_work_does_not_use_an_object_that_conflicts_with_a_reservation(sandb
     put(mallory, 201, "queues/shop.pay/schedules/planted", **schedule)
     put(with_key(node, "shop", owner="mallory"), 201, "topics/shop.pay/subscriptions/bound")
     put(shop, 200, "topics/shop.pay/subscriptions/old")
-    work = {"topics/shop.events/subscriptions/link": {"deliver_to": "shop.pay"}, "topics/shop.pay/subscriptions/new": {},
-            "queues/shop.pay/schedules/planted": schedule, "topics/shop.pay/schedules/new": schedule,
-            "queues/shop.pay/push": webhook, "topics/shop.pay/subscriptions/old/push": webhook}
+    work = {
+        "topics/shop.events/subscriptions/link": {"deliver_to": "shop.pay"},
+        "topics/shop.pay/subscriptions/new": {},
+        "queues/shop.pay/schedules/planted": schedule,
+        "topics/shop.pay/schedules/new": schedule,
+        "queues/shop.pay/push": webhook,
+        "topics/shop.pay/subscriptions/old/push": webhook,
+    }
     for path, body in work.items():
         assert "`shop.pay` belongs to user `mallory`" in put(shop, 403, path, **body)["detail"]
     assert violations(node, "declaration") == len(work)
@@ -163,14 +174,18 @@ def test_imported_work_does_not_use_an_object_that_conflicts_with_a_reservation(
     put(shop, 201, "topics/shop.pay/subscriptions/old")
     schedule = {"name": "s", "cron": "0 0 29 2 *", "message": {"body": "tick"}, "sender": "shop"}
     webhook = {"url": "https://example.invalid/", "secret": "whsec_" + "A" * 32, "creator": "shop"}
-    work = [{"subscriptions": [{"topic": "shop.events", "name": "link", "owner": "shop", "deliver_to": "shop.pay"}]},
-            {"subscriptions": [{"topic": "shop.pay", "name": "new"}]},
-            {"subscriptions": [{"topic": "shop.pay", "name": "old", "webhook": webhook}]},
-            {"queues": [{"name": "shop.pay", "owner": "mallory", "webhook": webhook}]},
-            {"schedules": [schedule | {"queue": "shop.pay"}]}, {"schedules": [schedule | {"topic": "shop.pay"}]}]
+    work = [
+        {"subscriptions": [{"topic": "shop.events", "name": "link", "owner": "shop", "deliver_to": "shop.pay"}]},
+        {"subscriptions": [{"topic": "shop.pay", "name": "new"}]},
+        {"subscriptions": [{"topic": "shop.pay", "name": "old", "webhook": webhook}]},
+        {"queues": [{"name": "shop.pay", "owner": "mallory", "webhook": webhook}]},
+        {"schedules": [schedule | {"queue": "shop.pay"}]},
+        {"schedules": [schedule | {"topic": "shop.pay"}]},
+    ]
 
     def import_(status, lists, **options):
         return client.expect(status, "POST", "/v1/definitions/imports", {"definitions": lists} | options)
+
     import_(422, work[0] | {"reservations": [{"pattern": "shop.*", "owner": "shop"}]})
     assert reservations(client) == {}
     reserve(client, "shop.*", "shop")
@@ -189,7 +204,9 @@ def test_imported_work_does_not_use_an_object_that_conflicts_with_a_reservation(
 
 def test_reservation_covers_legacy_exchanges(node, client, shop, mallory):
     create_shared(mallory, "topics/exchange.shop.old")
-    assert reserve(client, "shop.*", "shop")["conflicts"] == [{"kind": "topic", "name": "exchange.shop.old", "owner": "mallory"}]
+    assert reserve(client, "shop.*", "shop")["conflicts"] == [
+        {"kind": "topic", "name": "exchange.shop.old", "owner": "mallory"}
+    ]
     put(mallory, 201, "queues/exchange.shop.q")
     put(shop, 201, "queues/shop.q")
     mallory.expect(403, "POST", "/vinculateQueue?nameExchange=shop.x&nameQueue=exchange.shop.q")
@@ -212,10 +229,20 @@ def test_longest_prefix_applies(client, shop, mallory):
     assert reserve(client, "shop.*", "shop")["conflicts"] == [{"kind": "queue", "name": "shop.old", "owner": "mallory"}]
     reserve(client, "shop.*", "mallory", 409)
     reserve(client, "*", "alice")
-    for name, status in {"shop.old": 409, "shop.eu.old": 200, "shop.eu.new": 403, "shop.e": 201, "shop.": 201, "shop": 403}.items():
+    for name, status in {
+        "shop.old": 409,
+        "shop.eu.old": 200,
+        "shop.eu.new": 403,
+        "shop.e": 201,
+        "shop.": 201,
+        "shop": 403,
+    }.items():
         put(shop, status, f"queues/{name}")
     cursor = client.expect(200, "GET", "/v1/reservations?limit=1")["next_cursor"]
-    assert [it["conflict_count"] for it in client.expect(200, "GET", f"/v1/reservations?cursor={cursor}")["items"]] == [1, 0]
+    assert [it["conflict_count"] for it in client.expect(200, "GET", f"/v1/reservations?cursor={cursor}")["items"]] == [
+        1,
+        0,
+    ]
     client.expect(204, "DELETE", "/v1/reservations/shop.eu.*")
     put(shop, 201, "queues/shop.eu.new")
 
@@ -246,7 +273,9 @@ def test_bound_key_reaches_only_its_owner(node, shop, mallory):
         assert "user `mallory`" in bound.expect(403, "POST", f"/v1/{kind}/theirs/messages", MESSAGE)["detail"]
         put(bound, 409, f"{kind}/theirs?owner=mallory")
     put(bound, 403, "topics/ours/subscriptions/link", deliver_to="theirs")
-    assert "queue `theirs` belongs to user `mallory`" in run(node, "move-task", "start", "ours", "--to", "theirs", token=key["secret"], code=1)
+    assert "queue `theirs` belongs to user `mallory`" in run(
+        node, "move-task", "start", "ours", "--to", "theirs", token=key["secret"], code=1
+    )
     put(bound, 403, "topics/theirs/subscriptions/s")
     bound.expect(403, "POST", "/v1/topics/theirs/subscriptions/s/leases", {})
     for path in "/v1/queues", "/v1/topics", "/v1/stats":
@@ -325,6 +354,7 @@ def test_concurrent_requests_on_three_nodes(cluster):
         def create_until_denied(index):
             names = (f"race.{index}.{number}" for number in range(1000))
             next(it for it in names if put(admins[index % 3], range(200, 404), f"queues/{it}").get("status") == 403)
+
         racers = pool.map(create_until_denied, range(6))
         reported = {it["name"] for it in reserve(admins[0], "race.*", "bob")["conflicts"]}
         list(racers)

@@ -21,6 +21,7 @@ def test_large_writes_are_paced_only_with_a_request_quota(sandbox, quota):
         before = node.metric_sum("tertulia_writes_paced_total")
         alice.expect(201, *request)
         return node.metric_sum("tertulia_writes_paced_total") - before
+
     batch = {"messages": [{"body": str(number)} for number in range(100)]}
     large = {"messages": [{"body": "x" * MIB}]}
     assert count_steps("POST", f"{QUEUE}/messages", large) == 0

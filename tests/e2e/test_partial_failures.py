@@ -14,8 +14,13 @@ from harness import MIB, wait_for_value, wait_until
 from harness.faults import Faults
 from harness.traffic import Traffic
 
-HEALTH_METRICS = ("tertulia_disk_slow", "tertulia_disk_stalled", "tertulia_gossip_isolated", "tertulia_peers_congested",
-                  "tertulia_peers_unreachable")
+HEALTH_METRICS = (
+    "tertulia_disk_slow",
+    "tertulia_disk_stalled",
+    "tertulia_gossip_isolated",
+    "tertulia_peers_congested",
+    "tertulia_peers_unreachable",
+)
 RECOVERY_TIMEOUT_SECONDS = 60
 
 
@@ -29,8 +34,11 @@ def member(observer, node_id):
 
 def wait_for_problem(node, pattern):
     __tracebackhide__ = True
-    wait_until(lambda: f"{node.name} reports {pattern!r}, got {status(node)['problems']}",
-               lambda: any(re.search(pattern, problem) for problem in status(node)["problems"]), interval=0.25)
+    wait_until(
+        lambda: f"{node.name} reports {pattern!r}, got {status(node)['problems']}",
+        lambda: any(re.search(pattern, problem) for problem in status(node)["problems"]),
+        interval=0.25,
+    )
 
 
 def wait_for_readyz(node, expected_status, text=""):
@@ -39,8 +47,12 @@ def wait_for_readyz(node, expected_status, text=""):
     def matches():
         response = node.client().request("GET", "/readyz")
         return response.status == expected_status and text in response.text
-    wait_until(lambda: f"{node.name} returns {expected_status} {text!r}, got {node.client().request('GET', '/readyz')}",
-               matches, interval=0.25)
+
+    wait_until(
+        lambda: f"{node.name} returns {expected_status} {text!r}, got {node.client().request('GET', '/readyz')}",
+        matches,
+        interval=0.25,
+    )
 
 
 def wait_for_gauge(node, name, expected):
@@ -51,10 +63,18 @@ def wait_for_gauge(node, name, expected):
 def wait_until_healthy(nodes):
     for node in nodes:
         node.wait_until_ready(interval=0.25)
-        wait_for_value(f"problems on {node.name}", lambda: status(node)["problems"], [],
-                       timeout=RECOVERY_TIMEOUT_SECONDS, interval=0.25)
-        wait_for_value(f"raised gauges on {node.name}",
-                       lambda: [name for name, value in node.metrics().items() if name in HEALTH_METRICS and value], [])
+        wait_for_value(
+            f"problems on {node.name}",
+            lambda: status(node)["problems"],
+            [],
+            timeout=RECOVERY_TIMEOUT_SECONDS,
+            interval=0.25,
+        )
+        wait_for_value(
+            f"raised gauges on {node.name}",
+            lambda: [name for name, value in node.metrics().items() if name in HEALTH_METRICS and value],
+            [],
+        )
 
 
 def send(node, bodies):
@@ -65,9 +85,12 @@ def receive_all(node, count):
     bodies = []
 
     def has_all():
-        leased = node.admin.expect(200, "POST", "/v1/queues/q/leases", {"max_messages": 100, "wait_seconds": 1, "auto_ack": True})
+        leased = node.admin.expect(
+            200, "POST", "/v1/queues/q/leases", {"max_messages": 100, "wait_seconds": 1, "auto_ack": True}
+        )
         bodies.extend(message["body"] for message in leased["messages"])
         return len(bodies) >= count
+
     wait_until(lambda: f"{count} messages are delivered, got {len(bodies)}", has_all)
     return sorted(bodies)
 
@@ -106,7 +129,9 @@ def test_node_with_blocked_outgoing_connections_is_avoided_and_reported(sandbox)
     observer, victim = scenario.healthy[0], scenario.victim
     scenario.faults.block_tcp([victim], scenario.healthy)
     wait_for_problem(observer, f"cannot reach .* over TCP; .* outgoing connections from {scenario.victim_id}")
-    assert set(member(observer, scenario.victim_id)["unreachable_nodes"]) == {status(it)["node"] for it in scenario.healthy}
+    assert set(member(observer, scenario.victim_id)["unreachable_nodes"]) == {
+        status(it)["node"] for it in scenario.healthy
+    }
     wait_for_readyz(victim, 503, "too few members")
     wait_for_gauge(victim, "tertulia_peers_unreachable", 2)
     wait_for_gauge(observer, "tertulia_peers_unreachable", 0)
@@ -228,9 +253,12 @@ def test_replica_catches_up_over_a_thin_link(sandbox):
     for peer in first, second:
         faults.proxies[victim, peer].rate = 64_000
     victim.start()
-    wait_until(lambda: f"the replica is repaired; problems: {status(first)['problems']}",
-               lambda: victim.metric_sum("tertulia_messages_repaired_total") >= len(bodies),
-               timeout=RECOVERY_TIMEOUT_SECONDS, interval=0.5)
+    wait_until(
+        lambda: f"the replica is repaired; problems: {status(first)['problems']}",
+        lambda: victim.metric_sum("tertulia_messages_repaired_total") >= len(bodies),
+        timeout=RECOVERY_TIMEOUT_SECONDS,
+        interval=0.5,
+    )
     faults.clear()
     wait_until_healthy(cluster.nodes)
     assert receive_all(victim, len(bodies)) == bodies

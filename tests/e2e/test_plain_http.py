@@ -61,6 +61,12 @@ def test_cookie_and_hsts_follow_the_connection(node):
 def test_the_log_and_doctor_name_the_networks(node):
     warning = f"http.plain_from lets {LISTED}/32, {PROXY}/32 send"
     assert warning in node.log()
-    doctor = subprocess.run([node.binary, "doctor"], env=node.environment(), cwd=node.sandbox.directory,
-                            capture_output=True, text=True, timeout=60)
+    doctor = subprocess.run(
+        [node.binary, "doctor"],
+        env=node.environment(),
+        cwd=node.sandbox.directory,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
     assert warning in doctor.stdout, doctor

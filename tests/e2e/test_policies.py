@@ -18,13 +18,19 @@ DENY_ALL = '{"redrivePermission": "denyAll"}'
 @pytest.fixture
 def broker(node, client):
     """A node with a topic that delivers to a queue."""
-    for path, config in (TOPIC, {}), (QUEUE, {"ordering": "group"}), (LINK, {"deliver_to": "inbox", "ordering": "group"}):
+    for path, config in (
+        (TOPIC, {}),
+        (QUEUE, {"ordering": "group"}),
+        (LINK, {"deliver_to": "inbox", "ordering": "group"}),
+    ):
         call(node, 201, "PUT", path, config)
     return node
 
 
 def publish(node, *colors, topic=TOPIC, **fields):
-    messages = [{"body": f"{color}{index}", "attributes": {"color": color}} | fields for index, color in enumerate(colors)]
+    messages = [
+        {"body": f"{color}{index}", "attributes": {"color": color}} | fields for index, color in enumerate(colors)
+    ]
     assert call(node, 201, "POST", f"{topic}/messages", {"messages": messages})["failed_count"] == 0
 
 
@@ -80,7 +86,13 @@ def test_node_that_missed_a_change_does_not_apply_the_old_policy(cluster):
 
 
 def test_message_that_is_too_costly_to_match_is_kept_as_a_dead_letter(broker):
-    call(broker, 200, "PATCH", LINK, {"filter_policy": json.dumps({"k": [{"prefix": "a"}] * 150}), "filter_policy_scope": "body"})
+    call(
+        broker,
+        200,
+        "PATCH",
+        LINK,
+        {"filter_policy": json.dumps({"k": [{"prefix": "a"}] * 150}), "filter_policy_scope": "body"},
+    )
     body = json.dumps({"k": [0] * 1_000 + ["a"]})
     publish(broker, "red", body=body)
     wait_for_value("it is dead", lambda: call(broker, 200, "GET", LINK)["stats"]["dead"], 1)
@@ -127,7 +139,10 @@ def test_redrive_allow_policy_applies_to_new_and_existing_sources(broker):
         assert "redrive allow policy" in call(broker, 422, method, path, route)["detail"]
     call(broker, 201, "POST", "queues/jobs/messages", {"messages": [{"body": "failed"}]})
     assert receive(broker, "queues/jobs", lease_seconds=1)
-    wait_until("the route is blocked", lambda: "redrive_allow_policy" in call(broker, 200, "GET", "queues/jobs").get("status_detail", ""))
+    wait_until(
+        "the route is blocked",
+        lambda: "redrive_allow_policy" in call(broker, 200, "GET", "queues/jobs").get("status_detail", ""),
+    )
     assert call(broker, 200, "GET", QUEUE)["stats"]["bytes"] == 0
     call(broker, 200, "PATCH", QUEUE, {"redrive_allow_policy": ""})
     assert bodies(receive(broker, QUEUE, wait_seconds=15)) == ["failed"]
@@ -137,22 +152,32 @@ def test_invalid_settings_are_rejected_on_creation_update_and_import(broker):
     plain = f"{TOPIC}/subscriptions/plain"
     call(broker, 201, "PUT", plain, {})
     for path, field, value in [
-        (plain, "filter_policy", RED), (plain, "filter_policy_scope", "body"), (plain, "envelope", True),
-        (LINK, "filter_policy", "{"), (LINK, "filter_policy", '{"a": {"b": [1]}}'), (LINK, "filter_policy", RED.ljust(16_385)),
-        (QUEUE, "policy", allow("news", "other")), (QUEUE, "policy", allow("news").replace("Allow", "Deny")),
-        (QUEUE, "redrive_allow_policy", "{}"), (TOPIC, "display_name", "a\nb"), (TOPIC, "display_name", "a" * 101),
+        (plain, "filter_policy", RED),
+        (plain, "filter_policy_scope", "body"),
+        (plain, "envelope", True),
+        (LINK, "filter_policy", "{"),
+        (LINK, "filter_policy", '{"a": {"b": [1]}}'),
+        (LINK, "filter_policy", RED.ljust(16_385)),
+        (QUEUE, "policy", allow("news", "other")),
+        (QUEUE, "policy", allow("news").replace("Allow", "Deny")),
+        (QUEUE, "redrive_allow_policy", "{}"),
+        (TOPIC, "display_name", "a\nb"),
+        (TOPIC, "display_name", "a" * 101),
     ]:
         settings, target = {field: value}, {"deliver_to": "inbox"} if path == LINK else {}
         for method, suffix in ("PATCH", ""), ("PUT", "-new"):
             assert call(broker, 422, method, path + suffix, settings | target)["errors"][0]["field"] == field
             kind, name = (path + suffix).split("/")[-2:]
-            definition = {"name": name, "settings": settings} | target | ({"topic": "news"} if kind == "subscriptions" else {})
+            definition = (
+                {"name": name, "settings": settings} | target | ({"topic": "news"} if kind == "subscriptions" else {})
+            )
             assert field in import_definitions(broker, 422, {kind: [definition]})["detail"]
 
 
 def test_settings_and_tags_survive_an_export(broker):
     configs = {
-        TOPIC: {"display_name": "ñ" * 100}, QUEUE: {"policy": allow("news"), "redrive_allow_policy": DENY_ALL},
+        TOPIC: {"display_name": "ñ" * 100},
+        QUEUE: {"policy": allow("news"), "redrive_allow_policy": DENY_ALL},
         LINK: {"filter_policy": RED, "filter_policy_scope": "body", "envelope": True},
     }
     for path, config in configs.items():

@@ -46,10 +46,23 @@ def follow_guide(node, command):
 def run_script(node, script):
     """Runs shell commands as an operator does, who keeps one directory and one profile throughout."""
     home = node.sandbox.directory
-    env = {"PATH": os.environ["PATH"], "HOME": home, "BINARY": node.binary, "TERTULIA_ENDPOINT": node.url,
-           "TERTULIA_CA": node.ca_file, "TERTULIA_PASSWORD": PASSWORD}
-    result = subprocess.run(["bash", "-ec", 'tertulia() { "$BINARY" "$@"; }\n' + script], env=env, cwd=home,
-                            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=600)
+    env = {
+        "PATH": os.environ["PATH"],
+        "HOME": home,
+        "BINARY": node.binary,
+        "TERTULIA_ENDPOINT": node.url,
+        "TERTULIA_CA": node.ca_file,
+        "TERTULIA_PASSWORD": PASSWORD,
+    }
+    result = subprocess.run(
+        ["bash", "-ec", 'tertulia() { "$BINARY" "$@"; }\n' + script],
+        env=env,
+        cwd=home,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=600,
+    )
     assert result.returncode == 0, result.stdout
     return result.stdout
 
@@ -73,6 +86,7 @@ def with_new_directory(node, binary):
 # Each of the following is a generator with two steps: one on the old cluster, and one on the restored cluster.
 # A node at the same address takes the place of `node`, so its clients keep working.
 
+
 def backlogs(node, _):
     tracked = [TrackedBacklog(name, node) for name in KINDS]
     for backlog in tracked:
@@ -89,7 +103,9 @@ def webhooks(node, endpoint):
     admin = api(node, create_key(node, "admin")["secret"])
     admin("PUT", "queues/hooked", {"max_failures": 1_000, "backoff_max_seconds": 5})
     endpoint.responders["/hook"] = lambda _: 500
-    secret = admin("PUT", "queues/hooked/push", {"url": endpoint.url("/hook"), "authorization": "Bearer hook"})["secret"]
+    secret = admin("PUT", "queues/hooked/push", {"url": endpoint.url("/hook"), "authorization": "Bearer hook"})[
+        "secret"
+    ]
     admin("POST", "queues/hooked/messages", {"messages": [{"body": "pushed"}]})
     before = endpoint.wait_for("/hook", 1)[0]
     yield
@@ -117,14 +133,20 @@ def aws_clients(node, _):
     """Clients keep their credentials, their CA certificate, and the URLs and ARNs that they know."""
     key = create_key(node, "admin")
     sqs, sns = (boto_client(node, key, attempts=5, service=it) for it in ("sqs", "sns"))
-    url = sqs.create_queue(QueueName="inbox.fifo", Attributes={"FifoQueue": "true", "Policy": allow("news.fifo", "inbox.fifo")})["QueueUrl"]
+    url = sqs.create_queue(
+        QueueName="inbox.fifo", Attributes={"FifoQueue": "true", "Policy": allow("news.fifo", "inbox.fifo")}
+    )["QueueUrl"]
     topic = sns.create_topic(Name="news.fifo", Attributes={"FifoTopic": "true"})["TopicArn"]
     subscription = sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=queue_arn(url))["SubscriptionArn"]
 
     def publish(text):
-        return sns.publish(TopicArn=topic, Subject="news", Message=text, MessageGroupId="g", MessageDeduplicationId=text)["MessageId"]
+        return sns.publish(
+            TopicArn=topic, Subject="news", Message=text, MessageGroupId="g", MessageDeduplicationId=text
+        )["MessageId"]
 
-    sent_id = sqs.send_message(QueueUrl=url, MessageBody="direct", MessageGroupId="g", MessageDeduplicationId="direct")["MessageId"]
+    sent_id = sqs.send_message(QueueUrl=url, MessageBody="direct", MessageGroupId="g", MessageDeduplicationId="direct")[
+        "MessageId"
+    ]
     published_id = publish("before")
     yield
 
@@ -135,7 +157,10 @@ def aws_clients(node, _):
 
     publish("after")
     assert receive().items() >= {"MessageId": sent_id, "Body": "direct"}.items()
-    assert json.loads(receive()["Body"]).items() >= {"MessageId": published_id, "Subject": "news", "Message": "before"}.items()
+    assert (
+        json.loads(receive()["Body"]).items()
+        >= {"MessageId": published_id, "Subject": "news", "Message": "before"}.items()
+    )
     assert json.loads(receive()["Body"])["Message"] == "after"
     assert sns.get_subscription_attributes(SubscriptionArn=subscription)["Attributes"]["TopicArn"] == topic
 
@@ -197,7 +222,9 @@ def populate(node, oidc_token):
 
 def test_backup_is_restored_as_the_guide_says(sandbox, old):
     endpoint, issuer = Endpoint(sandbox), TokenIssuer(sandbox)
-    settings = endpoint.settings | issuer.settings | {"HTTP__PLAIN_FROM": "127.0.0.1", "STORE__SCRUB_INTERVAL_SECONDS": 10}
+    settings = (
+        endpoint.settings | issuer.settings | {"HTTP__PLAIN_FROM": "127.0.0.1", "STORE__SCRUB_INTERVAL_SECONDS": 10}
+    )
     old_nodes = create_cluster(sandbox, old, **settings).start().nodes
     source = old_nodes[0]
     source.tokens["alice"] = dataset.create_administrator(source)
@@ -270,11 +297,16 @@ def test_data_directory_is_refused_and_stays_usable(sandbox, old, ending, size):
 def view(node):
     """Returns the format level, and every node that `node` knows, whether or not it is a member."""
     status = get(node, "/v1/cluster")
-    return status["format_level"], sorted(it["node"] for it in status["members"]), get(node, "/v1/cluster/layout")["version"]
+    return (
+        status["format_level"],
+        sorted(it["node"] for it in status["members"]),
+        get(node, "/v1/cluster/layout")["version"],
+    )
 
 
 def wait_for_rejection(node):
     """Waits until a node of this version says which peer is too old, and what to do."""
+
     def lines():
         return [line for line in node.log().splitlines() if OLD_VERSION in line]
 
@@ -286,7 +318,9 @@ def check_unaffected(nodes, expected_view, outsider):
     """Checks that `nodes` keep serving and never learn of `outsider`, which must not become ready."""
     for _ in range(PROBE_ROUNDS):
         for node in nodes:
-            node.client("alice", retry_interval=0.1).expect(201, "POST", f"{JOBS}/messages", {"messages": [{"body": "probe"}]})
+            node.client("alice", retry_interval=0.1).expect(
+                201, "POST", f"{JOBS}/messages", {"messages": [{"body": "probe"}]}
+            )
             assert view(node) == expected_view
         assert not is_ready(outsider)
     for node in nodes:
@@ -320,7 +354,10 @@ def test_peer_of_the_other_version_is_refused(sandbox, old, is_cluster_old, meth
     if method == "join":
         outsider.spawn(["--join", address(nodes[0])])
     else:
-        outsider.settings |= {"CLUSTER__SEEDS": ",".join(map(address, [*nodes[:2], outsider])), "CLUSTER__BOOTSTRAP_EXPECT": 3}
+        outsider.settings |= {
+            "CLUSTER__SEEDS": ",".join(map(address, [*nodes[:2], outsider])),
+            "CLUSTER__BOOTSTRAP_EXPECT": 3,
+        }
         outsider.spawn()
 
     wait_for_rejection(outsider if is_cluster_old else nodes[0])

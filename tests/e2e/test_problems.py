@@ -173,10 +173,24 @@ class CheckingClient:
 def path_of(operation, names=None, **overrides):
     """Returns the operation's path with its parameters filled in. `names` and `overrides` replace the defaults."""
     path = operation.path
-    values = {"queue": "orders", "username": "bob", "session_id": "AAAA", "api_key_id": "AAAA", "consumer_id": "AAAA",
-              "receipt": "AAAA", "message_id": "AAAA", "task_id": "AAAA", "node": "0123456789abcdef",
-              "topic": "news", "subscription": "sports", "schedule": "nightly", "pattern": "unused.*", "grantee": "bob",
-              **(names or {}), **overrides}
+    values = {
+        "queue": "orders",
+        "username": "bob",
+        "session_id": "AAAA",
+        "api_key_id": "AAAA",
+        "consumer_id": "AAAA",
+        "receipt": "AAAA",
+        "message_id": "AAAA",
+        "task_id": "AAAA",
+        "node": "0123456789abcdef",
+        "topic": "news",
+        "subscription": "sports",
+        "schedule": "nightly",
+        "pattern": "unused.*",
+        "grantee": "bob",
+        **(names or {}),
+        **overrides,
+    }
     for name, value in values.items():
         path = path.replace("{" + name + "}", value)
     return path
@@ -199,8 +213,12 @@ def log_in(client, name):
 def check_credentials(client, alice):
     deleted = client.ok(201, "POST", "/v1/api-keys", {"name": "deleted"}, alice).json
     client.ok(204, "DELETE", f"/v1/api-keys/{deleted['api_key_id']}", auth=alice)
-    invalid = [bearer_header("tts_unknown"), {"authorization": "Digest x"}, bearer_header(deleted["secret"]),
-               {"authorization": "Basic !!"}]
+    invalid = [
+        bearer_header("tts_unknown"),
+        {"authorization": "Digest x"},
+        bearer_header(deleted["secret"]),
+        {"authorization": "Basic !!"},
+    ]
     secured = [o for o in client.operations if o.secured and not o.can_return("registration-closed")]
     for index, operation in enumerate(secured):
         path = path_of(operation)
@@ -222,7 +240,7 @@ def check_bodies(client, auth):
 
         expect_problem("malformed-request", b"not json")
         expect_problem("malformed-request", b'{"a":')
-        expect_problem("malformed-request", b'{} {}')
+        expect_problem("malformed-request", b"{} {}")
         expect_problem("malformed-request", b'{"a":"\xff"}')
         expect_problem("malformed-request", b"\xef\xbb\xbf{}")
         expect_problem("unsupported-media-type", b"{}", {"content-type": "text/plain"})
@@ -254,9 +272,15 @@ def check_invalid_fields(client, operation, path, auth):
     name = next(iter(operation.schema["properties"]))
     text = json.dumps(example.get(name, 1))
     first_occurrence = "" if name in example else f'"{name}": {text}, '
-    client.problem("validation-failed", operation.method, path, auth=auth, field=name,
-                   raw=f'{prefix}{first_occurrence}"{name}": {text}}}'.encode(),
-                   headers={"content-type": "application/json"})
+    client.problem(
+        "validation-failed",
+        operation.method,
+        path,
+        auth=auth,
+        field=name,
+        raw=f'{prefix}{first_occurrence}"{name}": {text}}}'.encode(),
+        headers={"content-type": "application/json"},
+    )
     for name, schema in operation.schema["properties"].items():
         schema = resolve(client.document, (schema.get("allOf") or [schema])[0])
         if operation.method == "PATCH" or name in operation.schema.get("required", []):
@@ -301,8 +325,7 @@ def check_parameters(client, auth):
         method, path, value = operation.method, path_of(operation), operation.example
 
         def expect_invalid(query, field, headers=None, path=path):
-            client.problem("validation-failed", method, path + query, value, auth, field=field,
-                           headers=headers)
+            client.problem("validation-failed", method, path + query, value, auth, field=field, headers=headers)
 
         if not operation.id.startswith("stream_"):
             expect_invalid("?nonsense=1", "query.nonsense")
@@ -319,13 +342,22 @@ def check_parameters(client, auth):
                         invalid = invalid.replace("-", ".")
                         expect_invalid("", f"path.{name}", path=path_of(operation, {name: invalid}))
                 # A value that is not UTF-8 is treated like any other invalid value.
-                client.problem(PATH_PARAMETER_CODES.get(name, "validation-failed"), method,
-                               path_of(operation, {name: "%FF"}), value, auth)
+                client.problem(
+                    PATH_PARAMETER_CODES.get(name, "validation-failed"),
+                    method,
+                    path_of(operation, {name: "%FF"}),
+                    value,
+                    auth,
+                )
             elif parameter["in"] == "query":
                 schema = resolve(client.document, schema.get("allOf", [schema])[0])
                 out_of_bounds = ["yes", 2] if schema["type"] == "boolean" else out_of_bounds_values(schema)
                 # As in a JSON body, these fields of a message may contain any character. See `test_raw_messages.py`.
-                is_free_text = operation.path.endswith("/raw-messages") and name in ("routing_key", "group_id", "dedup_id")
+                is_free_text = operation.path.endswith("/raw-messages") and name in (
+                    "routing_key",
+                    "group_id",
+                    "dedup_id",
+                )
                 for invalid in [str(v) for v in out_of_bounds] + ([] if is_free_text else ["%00"]) + ["%FF"]:
                     expect_invalid(f"?{name}={invalid}", f"query.{name}")
                 valid = {"limit": "5", "cursor": "AAAA"}.get(name) or schema.get("enum", ["a"])[0]
@@ -334,8 +366,10 @@ def check_parameters(client, auth):
                     expect_invalid("?cursor=AAAA", "query.cursor")
             else:
                 too_long = "a" * (schema["maxLength"] + 1)
-                invalid_values = {"If-Match": ('"two", "tags"', "a b", '"'),
-                                  "Idempotency-Key": ("a b", "\u00e9", too_long)}
+                invalid_values = {
+                    "If-Match": ('"two", "tags"', "a b", '"'),
+                    "Idempotency-Key": ("a b", "\u00e9", too_long),
+                }
                 for invalid in invalid_values[name]:
                     expect_invalid("", f"header.{name}", {name: invalid})
 
@@ -348,8 +382,11 @@ def check_permissions(client, alice, bob, carol):
             path = path_of(operation, queue="missing")
             client.problem("queue-not-found", method, path, value, alice)
         # Subscriptions are filtered by permission. Only a key that is limited to other topics cannot list them.
-        needs_permission = (operation.can_return("forbidden") and not operation.can_return("not-owner")
-                            and operation.id != "list_subscriptions")
+        needs_permission = (
+            operation.can_return("forbidden")
+            and not operation.can_return("not-owner")
+            and operation.id != "list_subscriptions"
+        )
         if "{topic}" in operation.path and "topic-not-found" in operation.problem_codes(404):
             path = path_of(operation, topic="missing")
             client.problem("topic-not-found", method, path, value, alice)
@@ -392,8 +429,15 @@ def check_scopes(client, alice):
     created = client.ok(201, "POST", "/v1/api-keys", {"name": "k", "scopes": ["browse"]}, alice).json
     key = bearer_header(created["secret"])
     assert created["scopes"] == ["browse"], f"the API key has unexpected scopes: {created}"
-    allowed = ("get_queue", "browse_messages", "search_messages", "get_message", "get_queue_stats_history", "list_subscriptions",
-               "list_queue_workers")
+    allowed = (
+        "get_queue",
+        "browse_messages",
+        "search_messages",
+        "get_message",
+        "get_queue_stats_history",
+        "list_subscriptions",
+        "list_queue_workers",
+    )
     for operation in client.operations:
         if operation.secured and operation.can_return("forbidden") and operation.id not in allowed:
             value = operation.example
@@ -410,9 +454,20 @@ def check_scopes(client, alice):
 
 
 def check_routes(client, auth):
-    for path in ("/v2", "/v1/queues/", "/v1/queues/orders/", "/V1/users", "/v2/users",
-                 "/v1/queues/orders/nothing", "/docs/nothing", "/openapi.xml", "/v1//users",
-                 "/v1/queues//messages", "/%FF", "/v1/topics%2Fnews"):
+    for path in (
+        "/v2",
+        "/v1/queues/",
+        "/v1/queues/orders/",
+        "/V1/users",
+        "/v2/users",
+        "/v1/queues/orders/nothing",
+        "/docs/nothing",
+        "/openapi.xml",
+        "/v1//users",
+        "/v1/queues//messages",
+        "/%FF",
+        "/v1/topics%2Fnews",
+    ):
         for method in ("GET", "POST"):
             client.problem("not-found", method, path, auth=auth)
     paths = {}
@@ -442,10 +497,15 @@ def check_routes(client, auth):
 def check_users(client, alice, bob):
     existing = {"username": "alice", "password": password_for("alice")}
     client.problem("already-exists", "POST", "/v1/users", existing)
-    for name, password, field in (("me", "long enough", "username"), ("-a", "long enough", "username"),
-                                  ("a" * 129, "long enough", "username"), ("ñ", "long enough", "username"),
-                                  ("dora", "short", "password"), ("dora", "a" * 129, "password"),
-                                  ("doradora", "doradora", "password")):
+    for name, password, field in (
+        ("me", "long enough", "username"),
+        ("-a", "long enough", "username"),
+        ("a" * 129, "long enough", "username"),
+        ("ñ", "long enough", "username"),
+        ("dora", "short", "password"),
+        ("dora", "a" * 129, "password"),
+        ("doradora", "doradora", "password"),
+    ):
         value = {"username": name, "password": password}
         client.problem("validation-failed", "POST", "/v1/users", value, field=field)
     bad_login = {"username": "bob", "password": "wrong password"}
@@ -455,14 +515,14 @@ def check_users(client, alice, bob):
     client.problem("validation-failed", "PATCH", "/v1/users/bob", patch, bob, field="current_password")
     patch["current_password"] = "wrong password"
     client.problem("validation-failed", "PATCH", "/v1/users/bob", patch, bob, field="current_password")
-    client.problem("validation-failed", "PATCH", "/v1/users/bob", {"password": "bob" * 43}, alice,
-                   field="password")
-    for query, field in (("owned=transfer", "new_owner"), ("new_owner=alice", "new_owner"),
-                         ("owned=transfer&new_owner=bob", "new_owner")):
-        client.problem("validation-failed", "DELETE", f"/v1/users/bob?{query}", auth=alice,
-                       field=f"query.{field}")
-    client.problem("user-not-found", "DELETE", "/v1/users/bob?owned=transfer&new_owner=missing",
-                   auth=alice)
+    client.problem("validation-failed", "PATCH", "/v1/users/bob", {"password": "bob" * 43}, alice, field="password")
+    for query, field in (
+        ("owned=transfer", "new_owner"),
+        ("new_owner=alice", "new_owner"),
+        ("owned=transfer&new_owner=bob", "new_owner"),
+    ):
+        client.problem("validation-failed", "DELETE", f"/v1/users/bob?{query}", auth=alice, field=f"query.{field}")
+    client.problem("user-not-found", "DELETE", "/v1/users/bob?owned=transfer&new_owner=missing", auth=alice)
     client.problem("forbidden", "DELETE", "/v1/users/bob?owned=transfer&new_owner=alice", auth=bob)
     client.ok(201, "PUT", "/v1/queues/bobs", {}, bob)
     client.problem("user-owns-resources", "DELETE", "/v1/users/bob", auth=bob)
@@ -476,8 +536,7 @@ def check_users(client, alice, bob):
     client.ok(204, "DELETE", "/v1/cluster/losses", auth=alice)
     client.problem("node-not-found", "GET", "/v1/cluster/nodes/0123456789abcdef/ok-to-stop", auth=alice)
     key = client.ok(201, "POST", "/v1/api-keys", {"name": "one"}, bob).json
-    client.problem("session-not-found", "DELETE", "/v1/sessions/current",
-                   auth=bearer_header(key["secret"]))
+    client.problem("session-not-found", "DELETE", "/v1/sessions/current", auth=bearer_header(key["secret"]))
     alice_session = client.ok(200, "GET", "/v1/sessions", auth=alice).json["items"][0]["session_id"]
     client.problem("session-not-found", "DELETE", f"/v1/sessions/{alice_session}", auth=bob)
     client.problem("api-key-not-found", "DELETE", f"/v1/api-keys/{'A' * 22}", auth=bob)
@@ -487,28 +546,38 @@ def check_users(client, alice, bob):
         assert OPAQUE_TOKEN.fullmatch(cursor), f"{operation}: the cursor is not opaque"
         client.ok(200, "GET", f"{path}?limit=1&cursor={cursor}", auth=alice)
         tampered = cursor[:-2] + ("A" if cursor[-2:-1] != "A" else "B") + cursor[-1:]
-        client.problem("validation-failed", "GET", f"{path}?cursor={tampered}", auth=alice,
-                       field="query.cursor")
+        client.problem("validation-failed", "GET", f"{path}?cursor={tampered}", auth=alice, field="query.cursor")
         # A cursor is valid only for the list that issued it.
-        for other in ("/v1/users", "/v1/queues", "/v1/sessions", "/v1/api-keys",
-                      "/v1/queues/orders/grants", f"{path}?prefix=o"):
+        for other in (
+            "/v1/users",
+            "/v1/queues",
+            "/v1/sessions",
+            "/v1/api-keys",
+            "/v1/queues/orders/grants",
+            f"{path}?prefix=o",
+        ):
             if other != path:
                 target = f"{other}{'&' if '?' in other else '?'}cursor={cursor}"
                 client.problem("validation-failed", "GET", target, auth=alice, field="query.cursor")
 
 
 def check_queues(client, alice, bob):
-    response = client.problem("config-conflict", "PUT", "/v1/queues/orders",
-                              {"lease_seconds": 31, "replicas": 1}, alice, field="lease_seconds")
+    response = client.problem(
+        "config-conflict",
+        "PUT",
+        "/v1/queues/orders",
+        {"lease_seconds": 31, "replicas": 1},
+        alice,
+        field="lease_seconds",
+    )
     assert len((response.json or {}).get("errors") or []) == 2, response
-    client.problem("validation-failed", "PATCH", "/v1/queues/orders", {"replicas": 1}, alice,
-                   field="replicas")
-    client.problem("validation-failed", "PATCH", "/v1/queues/orders", {"ordering": "group"}, alice,
-                   field="ordering")
+    client.problem("validation-failed", "PATCH", "/v1/queues/orders", {"replicas": 1}, alice, field="replicas")
+    client.problem("validation-failed", "PATCH", "/v1/queues/orders", {"ordering": "group"}, alice, field="ordering")
     for invalid in ({"delay_seconds": 61, "retention_seconds": 60}, {"backoff_min_seconds": 601}):
         for method, queue in (("PUT", "new"), ("PATCH", "orders")):
-            client.problem("validation-failed", method, f"/v1/queues/{queue}", invalid, alice,
-                           field=next(iter(invalid)))
+            client.problem(
+                "validation-failed", method, f"/v1/queues/{queue}", invalid, alice, field=next(iter(invalid))
+            )
     bounded = {"max_bytes": 1}
     client.ok(201, "PUT", "/v1/queues/bounded", bounded, alice)
     sent = {"messages": [{"body": "a"}]}
@@ -553,36 +622,42 @@ def check_queues(client, alice, bob):
     client.call("PUT", "/v1/queues/drained/grants/bob", {"permissions": ["receive"]}, alice)
     client.ok(200, "POST", "/v1/queues/drained/leases", {}, alice)
     client.ok(204, "DELETE", f"/v1/queues/drained/leases/{lease['receipt']}", auth=alice)
-    wait_until("a draining queue is deleted once its last message is settled",
-               lambda: client.call("GET", "/v1/queues/drained", auth=alice).status == 404, timeout=3)
+    wait_until(
+        "a draining queue is deleted once its last message is settled",
+        lambda: client.call("GET", "/v1/queues/drained", auth=alice).status == 404,
+        timeout=3,
+    )
 
 
 def check_topics(client, alice, bob):
-    response = client.problem("config-conflict", "PUT", "/v1/topics/news",
-                              {"max_bytes": 7, "replicas": 1}, alice, field="max_bytes")
+    response = client.problem(
+        "config-conflict", "PUT", "/v1/topics/news", {"max_bytes": 7, "replicas": 1}, alice, field="max_bytes"
+    )
     assert len((response.json or {}).get("errors") or []) == 2, response
     client.problem("already-exists", "PUT", "/v1/topics/news", {}, bob)
-    client.problem("validation-failed", "PATCH", "/v1/topics/news", {"replicas": 1}, alice,
-                   field="replicas")
+    client.problem("validation-failed", "PATCH", "/v1/topics/news", {"replicas": 1}, alice, field="replicas")
     for invalid in ([], ["send"], ["publish", "publish"]):
         client.problem("validation-failed", "PUT", "/v1/topics/news/grants/bob", {"permissions": invalid}, alice)
     sports, bobs = (f"/v1/topics/news/subscriptions/{name}" for name in ("sports", "bobs"))
     client.problem("already-exists", "PUT", sports, {}, bob)
     client.problem("config-conflict", "PUT", sports, {"filter": {}}, alice, field="filter")
-    for field, value in (("filter", {"routing_key": "a"}), ("start", "earliest"),
-                         ("deliver_to", "orders")):
+    for field, value in (("filter", {"routing_key": "a"}), ("start", "earliest"), ("deliver_to", "orders")):
         client.problem("validation-failed", "PATCH", sports, {field: value}, alice, field=field)
-    for value, field in (({"filter": {"routing_key": "a..b"}}, "filter.routing_key"),
-                         ({"filter": {"routing_key": ""}}, "filter.routing_key"),
-                         ({"filter": {"routing_key": 5}}, "filter.routing_key"),
-                         ({"filter": {"attributes": {"a b": ""}}}, "filter.attributes"),
-                         ({"filter": {"attributes": {"a": 5}}}, "filter.attributes.a"),
-                         ({"filter": {"extra": 1}}, "filter.extra"),
-                         ({"filter": []}, "filter"), ({"start": "middle"}, "start"),
-                         ({"deliver_to": ""}, "deliver_to"), ({"deliver_to": "-a"}, "deliver_to"),
-                         ({"dead_letter_queue": "orders"}, "dead_letter_queue"),
-                         ({"dead_letter_queue": "nowhere"}, "dead_letter_queue"),
-                         ({"backoff_min_seconds": 601}, "backoff_min_seconds")):
+    for value, field in (
+        ({"filter": {"routing_key": "a..b"}}, "filter.routing_key"),
+        ({"filter": {"routing_key": ""}}, "filter.routing_key"),
+        ({"filter": {"routing_key": 5}}, "filter.routing_key"),
+        ({"filter": {"attributes": {"a b": ""}}}, "filter.attributes"),
+        ({"filter": {"attributes": {"a": 5}}}, "filter.attributes.a"),
+        ({"filter": {"extra": 1}}, "filter.extra"),
+        ({"filter": []}, "filter"),
+        ({"start": "middle"}, "start"),
+        ({"deliver_to": ""}, "deliver_to"),
+        ({"deliver_to": "-a"}, "deliver_to"),
+        ({"dead_letter_queue": "orders"}, "dead_letter_queue"),
+        ({"dead_letter_queue": "nowhere"}, "dead_letter_queue"),
+        ({"backoff_min_seconds": 601}, "backoff_min_seconds"),
+    ):
         client.problem("validation-failed", "PUT", bobs, value, bob, field=field)
     client.problem("queue-not-found", "PUT", bobs, {"deliver_to": "nowhere"}, bob)
     client.problem("forbidden", "PUT", bobs, {"deliver_to": "second"}, bob)
@@ -590,26 +665,30 @@ def check_topics(client, alice, bob):
     client.ok(200, "PUT", "/v1/queues/orders/grants/bob", {"permissions": ["send", "manage"]}, alice)
     client.ok(201, "PUT", bobs, {"deliver_to": "orders"}, bob)
     client.problem("delivers-to-queue", "POST", f"{bobs}/leases", {}, bob)
-    client.problem("unroutable", "POST", "/v1/topics/other/messages?require_route=true",
-                   {"messages": [{"body": "a"}]}, alice)
+    client.problem(
+        "unroutable", "POST", "/v1/topics/other/messages?require_route=true", {"messages": [{"body": "a"}]}, alice
+    )
     linked = client.ok(200, "GET", "/v1/queues/orders", auth=alice).json
     assert linked.get("source_subscriptions") == [{"topic": "news", "subscription": "bobs"}], (
-        f"the queue has unexpected source subscriptions: {linked.get('source_subscriptions')}")
+        f"the queue has unexpected source subscriptions: {linked.get('source_subscriptions')}"
+    )
     client.ok(204, "DELETE", "/v1/queues/orders/grants/bob", auth=alice)
     assert client.ok(200, "GET", bobs, auth=bob).json.get("status") == "suspended", (
-        "the subscription is active although its owner may no longer send to the queue")
+        "the subscription is active although its owner may no longer send to the queue"
+    )
     grant = {"permissions": ["send", "receive"]}
     client.ok(200, "PUT", "/v1/queues/orders/grants/bob", grant, alice)
     assert client.ok(200, "GET", bobs, auth=bob).json.get("status") == "active", (
-        "the subscription is suspended although its owner may send to the queue again")
+        "the subscription is suspended although its owner may send to the queue again"
+    )
     # The config from a GET response is accepted unchanged by PUT.
     config = client.ok(200, "GET", bobs, auth=bob).json["config"]
     client.ok(200, "PUT", bobs, config, bob)
     first = client.ok(200, "GET", "/v1/topics/news/subscriptions?limit=1", auth=alice).json
-    client.ok(200, "GET", f"/v1/topics/news/subscriptions?cursor={first['next_cursor']}",
-              auth=alice)
-    client.problem("validation-failed", "GET", f"/v1/topics?cursor={first['next_cursor']}", auth=alice,
-                   field="query.cursor")
+    client.ok(200, "GET", f"/v1/topics/news/subscriptions?cursor={first['next_cursor']}", auth=alice)
+    client.problem(
+        "validation-failed", "GET", f"/v1/topics?cursor={first['next_cursor']}", auth=alice, field="query.cursor"
+    )
     client.ok(204, "DELETE", bobs, auth=alice)
     client.ok(204, "DELETE", "/v1/topics/other?messages=if_empty", auth=alice)
     client.problem("topic-not-found", "GET", "/v1/topics/other", auth=alice)
@@ -644,30 +723,37 @@ def check_messages(client, alice):
         ({"body": "a", "delay_seconds": 315360001}, "messages[0].delay_seconds"),
         ({"body": "a", "deliver_at": "soon"}, "messages[0].deliver_at"),
         ({"body": "a", "deliver_at": "9999-01-01T00:00:00Z"}, "messages[0].deliver_at"),
-        ({"body": "a", "deliver_at": "2026-01-01T00:00:00Z", "delay_seconds": 1},
-         "messages[0].deliver_at"),
+        ({"body": "a", "deliver_at": "2026-01-01T00:00:00Z", "delay_seconds": 1}, "messages[0].deliver_at"),
         ({"body": "a", "ttl_seconds": 0}, "messages[0].ttl_seconds"),
         ({"body": "a", "ttl_seconds": 1209601}, "messages[0].ttl_seconds"),
     ):
         value = {"messages": [message]}
         client.problem("validation-failed", "POST", f"{path}/messages", value, alice, field=field)
         second = {"messages": [{"body": "valid"}, message]}
-        client.problem("validation-failed", "POST", f"{path}/messages", second, alice,
-                       field=field.replace("[0]", "[1]"))
+        client.problem(
+            "validation-failed", "POST", f"{path}/messages", second, alice, field=field.replace("[0]", "[1]")
+        )
     too_many = {"messages": [{"body": "a"}] * 101}
     client.problem("validation-failed", "POST", f"{path}/messages", too_many, alice, field="messages")
-    client.ok(201, "POST", f"{path}/messages?durability=all", {"messages": [
-        {"body": "", "attributes": {"k" * 256: "v" * 4096}, "content_type": "a" * 255}]}, alice)
+    client.ok(
+        201,
+        "POST",
+        f"{path}/messages?durability=all",
+        {"messages": [{"body": "", "attributes": {"k" * 256: "v" * 4096}, "content_type": "a" * 255}]},
+        alice,
+    )
     client.ok(200, "POST", f"{path}/leases", {"auto_ack": True}, alice)
 
     check_idempotency(client, alice, path)
     small = {"max_message_bytes": 40}
     client.ok(201, "PUT", "/v1/queues/small", small, alice)
     big = {"body": "a" * 41}
-    client.problem("too-large", "POST", "/v1/queues/small/messages", {"messages": [big, big]},
-                   alice, field="messages[1]")
-    response = client.ok(201, "POST", "/v1/queues/small/messages",
-                         {"messages": [big, {"body": "a", "content_type": "b"}]}, alice)
+    client.problem(
+        "too-large", "POST", "/v1/queues/small/messages", {"messages": [big, big]}, alice, field="messages[1]"
+    )
+    response = client.ok(
+        201, "POST", "/v1/queues/small/messages", {"messages": [big, {"body": "a", "content_type": "b"}]}, alice
+    )
     results = (response.json or {}).get("results") or [{}, {}]
     assert (results[0].get("code"), results[1].get("status")) == ("too-large", "stored"), response
 
@@ -678,14 +764,28 @@ def check_idempotency(client, alice, path):
     first = client.ok(201, "POST", f"{path}/messages", one, alice, headers=key).json["results"][0]
     again = client.ok(201, "POST", f"{path}/messages", one, alice, headers=key).json["results"][0]
     assert (again["status"], again["id"]) == ("duplicate", first["id"]), (
-        f"the retry was not deduplicated: got {first}, then {again}")
-    client.problem("idempotency-mismatch", "POST", f"{path}/messages",
-                   {"messages": [{"body": "two"}]}, alice, headers=key, field="messages[0]")
+        f"the retry was not deduplicated: got {first}, then {again}"
+    )
+    client.problem(
+        "idempotency-mismatch",
+        "POST",
+        f"{path}/messages",
+        {"messages": [{"body": "two"}]},
+        alice,
+        headers=key,
+        field="messages[0]",
+    )
     same_dedup_id = {"messages": [{"body": "a", "dedup_id": "d"}, {"body": "b", "dedup_id": "d"}]}
-    client.problem("validation-failed", "POST", f"{path}/messages", same_dedup_id, alice,
-                   field="messages[1].dedup_id")
-    client.problem("validation-failed", "POST", f"{path}/leases", {"auto_ack": True}, alice, headers=key,
-                   field="header.Idempotency-Key")
+    client.problem("validation-failed", "POST", f"{path}/messages", same_dedup_id, alice, field="messages[1].dedup_id")
+    client.problem(
+        "validation-failed",
+        "POST",
+        f"{path}/leases",
+        {"auto_ack": True},
+        alice,
+        headers=key,
+        field="header.Idempotency-Key",
+    )
     client.ok(200, "POST", f"{path}/leases", {"auto_ack": True}, alice)
     config = client.document["components"]["schemas"]["QueueConfig"]["properties"]
     if "max_bytes" in config:
@@ -722,9 +822,13 @@ def check_receipts(client, alice):
     client.ok(200, "POST", "/v1/queues/once/leases", {}, alice)
     for operation in lease_operations:
         path = path_of(operation, queue="once", receipt=receipt)
-        client.problem("lease-lost", operation.method, path,
-                       {"outcome": "failed"} if operation is lease_operations[2] else operation.example,
-                       alice)
+        client.problem(
+            "lease-lost",
+            operation.method,
+            path,
+            {"outcome": "failed"} if operation is lease_operations[2] else operation.example,
+            alice,
+        )
     # Deleting the queue invalidates the receipt, even if a queue with the same name is created later.
     receipt = lease("other")
     client.ok(204, "DELETE", "/v1/queues/other", auth=alice)
@@ -734,7 +838,9 @@ def check_receipts(client, alice):
 
     path = "/v1/queues/once/settlements"
     for value, field in (
-        ({}, "ack"), ({"ack": []}, "ack"), ({"ack": ["a"] * 1001}, "ack"),
+        ({}, "ack"),
+        ({"ack": []}, "ack"),
+        ({"ack": ["a"] * 1001}, "ack"),
         ({"ack": [5]}, "ack[0]"),
         ({"extend": [{"receipt": "a"}]}, "extend[0].lease_seconds"),
         ({"extend": [{"receipt": "a", "lease_seconds": -1}]}, "extend[0].lease_seconds"),
@@ -784,8 +890,13 @@ def check_message_management(client, alice):
         assert len(response.json["items"]) == count, response
     page = client.ok(200, "GET", f"{path}/messages?limit=1", auth=alice).json
     client.ok(200, "GET", f"{path}/messages?limit=1&cursor={page['next_cursor']}", auth=alice)
-    client.problem("validation-failed", "GET", f"{path}/messages?state=dead&cursor={page['next_cursor']}",
-                   auth=alice, field="query.cursor")
+    client.problem(
+        "validation-failed",
+        "GET",
+        f"{path}/messages?state=dead&cursor={page['next_cursor']}",
+        auth=alice,
+        field="query.cursor",
+    )
     client.ok(200, "GET", f"{path}/messages/{ids[0]}", auth=alice)
     client.problem("not-leased", "POST", f"{path}/messages/{ids[0]}/releases", None, alice)
     client.problem("not-delayed", "PATCH", f"{path}/messages/{ids[0]}", {"delay_seconds": 60}, alice)
@@ -837,8 +948,13 @@ def check_rate_limits(client, alice, bob):
     for _ in range(300):
         client.http.expect(429, "POST", "/v1/sessions", bad_login)
     for operation in (o for o in client.operations if o.secured):
-        client.problem("rate-limited", operation.method, path_of(operation), operation.example,
-                       basic_header("alice", password_for("alice")))
+        client.problem(
+            "rate-limited",
+            operation.method,
+            path_of(operation),
+            operation.example,
+            basic_header("alice", password_for("alice")),
+        )
     client.problem("rate-limited", "POST", "/v1/sessions", existing)
     patch = {"password": "another long password", "current_password": password_for("alice")}
     client.problem("rate-limited", "PATCH", "/v1/users/alice", patch, alice)
@@ -902,17 +1018,25 @@ def check_closed_registration_errors(client, node):
     lease = client.ok(200, "POST", "/v1/queues/orders/leases", {"lease_seconds": 600}, admin)
     big = b'{"a":"' + b"a" * MAX_BODY_BYTES + b'"}'
     json_headers = {"content-type": "application/json"}
-    scoped = bearer_header(client.ok(201, "POST", "/v1/api-keys", {"name": "k", "scopes": ["send"]}, admin).json["secret"])
+    scoped = bearer_header(
+        client.ok(201, "POST", "/v1/api-keys", {"name": "k", "scopes": ["send"]}, admin).json["secret"]
+    )
     for operation in client.operations:
         if operation.schema or operation.can_return("too-large"):
             # An administrator's import has a higher limit.
             auth = scoped if operation.id.startswith("import_") else admin
             for chunked in (False, True):
-                client.problem("too-large", operation.method, path_of(operation), auth=auth,
-                               raw=big, headers=json_headers, chunked=chunked)
+                client.problem(
+                    "too-large",
+                    operation.method,
+                    path_of(operation),
+                    auth=auth,
+                    raw=big,
+                    headers=json_headers,
+                    chunked=chunked,
+                )
     # The client must receive the response even if the body is far larger than the limit.
-    client.problem("too-large", "PUT", "/v1/queues/orders", auth=admin, raw=b" " * (4 << 20),
-                   headers=json_headers)
+    client.problem("too-large", "PUT", "/v1/queues/orders", auth=admin, raw=b" " * (4 << 20), headers=json_headers)
     exact = b"{" + b" " * (MAX_BODY_BYTES - 2) + b"}"
     client.ok(200, "PUT", "/v1/queues/orders", auth=admin, raw=exact, headers=json_headers)
     check_expect_continue(client, node, admin)
@@ -921,8 +1045,13 @@ def check_closed_registration_errors(client, node):
 
 def check_lockout(client, admin):
     user, schedule = "/v1/users/victim", "queues/victim/schedules/yearly"
-    definitions = {"users": [{"name": "victim"}], "queues": [{"name": "victim", "owner": "victim", "grants": {"*": ["send"]}}],
-                   "schedules": [{"name": "yearly", "queue": "victim", "sender": "victim", "cron": "@yearly", "message": {"body": "a"}}]}
+    definitions = {
+        "users": [{"name": "victim"}],
+        "queues": [{"name": "victim", "owner": "victim", "grants": {"*": ["send"]}}],
+        "schedules": [
+            {"name": "yearly", "queue": "victim", "sender": "victim", "cron": "@yearly", "message": {"body": "a"}}
+        ],
+    }
     client.ok(204, "POST", "/v1/definitions/imports", {"definitions": definitions}, admin)
     client.ok(200, "POST", f"{user}/lockout", auth=admin)
     client.problem("user-disabled", "POST", f"{user}/work/resumptions", {"resource": schedule}, admin)
@@ -950,12 +1079,13 @@ def check_full_disk_errors(client, node, admin, receipt):
     dora = {"username": "dora", "password": password_for("dora")}
     root = {"username": "root", "password": password_for("root")}
     sent = {"messages": [{"body": "a"}, {"body": "b"}]}
-    client.problem("overloaded", "POST", "/v1/queues/orders/messages", sent, admin,
-                   field="messages[1]")
+    client.problem("overloaded", "POST", "/v1/queues/orders/messages", sent, admin, field="messages[1]")
     client.problem("overloaded", "PUT", "/v1/queues/more", {}, admin)
     client.problem("overloaded", "PUT", "/v1/topics/more", {}, admin)
     client.problem("overloaded", "PUT", "/v1/topics/news/subscriptions/more", {}, admin)
-    client.problem("overloaded", "PUT", "/v1/topics/news/schedules/more", {"cron": "@yearly", "message": {"body": "a"}}, admin)
+    client.problem(
+        "overloaded", "PUT", "/v1/topics/news/schedules/more", {"cron": "@yearly", "message": {"body": "a"}}, admin
+    )
     client.problem("overloaded", "POST", "/v1/users", dora, admin)
     # Logins must still work, so that users can empty their queues.
     client.ok(201, "POST", "/v1/sessions", root)
@@ -969,9 +1099,11 @@ def check_full_disk_errors(client, node, admin, receipt):
 
 def check_expect_continue(client, node, auth):
     """With `Expect: 100-continue`, an oversized body is rejected before the client sends it."""
-    head = (f"PUT /v1/queues/orders HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n"
-            f"Content-Type: application/json\r\nContent-Length: {MAX_BODY_BYTES + 1}\r\n"
-            f"Authorization: {auth['authorization']}\r\n\r\n")
+    head = (
+        f"PUT /v1/queues/orders HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n"
+        f"Content-Type: application/json\r\nContent-Length: {MAX_BODY_BYTES + 1}\r\n"
+        f"Authorization: {auth['authorization']}\r\n\r\n"
+    )
     with node.connect(timeout=TIMEOUT_SECONDS) as stream:
         stream.sendall(head.encode())
         response = Response.read_from(stream, "PUT /v1/queues/orders with Expect: 100-continue")
@@ -981,9 +1113,11 @@ def check_expect_continue(client, node, auth):
 def check_early_response(client, node, auth):
     """If the node responds before the body arrives, it keeps the connection usable or sends `Connection: close`."""
     body = b'{"max_messages": 1}'
-    head = (f"POST /v1/queues/orders/leases?nonsense=1 HTTP/1.1\r\nHost: localhost\r\n"
-            f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
-            f"Authorization: {auth['authorization']}\r\n\r\n")
+    head = (
+        f"POST /v1/queues/orders/leases?nonsense=1 HTTP/1.1\r\nHost: localhost\r\n"
+        f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
+        f"Authorization: {auth['authorization']}\r\n\r\n"
+    )
     with node.connect(timeout=TIMEOUT_SECONDS) as stream:
         stream.sendall(head.encode())
         # Wait briefly for the response. Then send the body anyway, in case the node is waiting for it.
@@ -1049,8 +1183,9 @@ def check_cluster_errors(client, nodes):
     eventually = functools.partial(wait_until, timeout=30, interval=0.2)
     client.connect_and_load_document(nodes[0])
     stalled = nodes[0].connect()
-    stalled.sendall(b"POST /v1/sessions HTTP/1.1\r\nHost: localhost\r\n"
-                    b"Content-Type: application/json\r\nContent-Length: 9\r\n\r\n{")
+    stalled.sendall(
+        b"POST /v1/sessions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n{"
+    )
     password = password_for("zoe")
     client.ok(201, "POST", "/v1/users", {"username": "zoe", "password": password})
     zoe, changes = basic_header("zoe", password), "/v1/cluster/layout/changes"
@@ -1070,8 +1205,10 @@ def check_cluster_errors(client, nodes):
             break
     send_signal(nodes[2], signal.SIGSTOP)
     remove = {"kind": "remove", "node": ids[2], "dry_run": True}
-    eventually("removing the unreachable node would lose data",
-               lambda: client.call("POST", changes, remove, zoe).code == "would-lose-data")
+    eventually(
+        "removing the unreachable node would lose data",
+        lambda: client.call("POST", changes, remove, zoe).code == "would-lose-data",
+    )
     client.problem("validation-failed", "POST", changes, {"kind": "drain", "node": ids[2]}, zoe, "node")
     client.problem("upgrade-blocked", "POST", "/v1/cluster/upgrade", auth=zoe)
     send_signal(nodes[2], signal.SIGCONT)
@@ -1080,16 +1217,18 @@ def check_cluster_errors(client, nodes):
     exclude = {"kind": "exclude", "node": ids[0]}
     client.problem("layout-change-in-progress", "POST", changes, exclude, zoe)
     client.connect(nodes[2])
-    eventually("the drained node is no longer a member",
-               lambda: client.call("GET", "/readyz").code == "not-a-member")
+    eventually("the drained node is no longer a member", lambda: client.call("GET", "/readyz").code == "not-a-member")
     client.connect(nodes[0])
     layout = client.ok(200, "GET", "/v1/cluster/layout", auth=zoe).json
     assert "change" not in layout and {m["node"] for m in layout["members"]} == set(ids[:2]), (
-        f"the drained node is still in the layout: {layout}")
+        f"the drained node is still in the layout: {layout}"
+    )
     # One of two members is not a quorum.
     send_signal(nodes[1], signal.SIGKILL)
-    eventually("the cluster has lost its quorum",
-               lambda: client.call("PUT", "/v1/queues/late", {}, zoe).code == "not-enough-replicas")
+    eventually(
+        "the cluster has lost its quorum",
+        lambda: client.call("PUT", "/v1/queues/late", {}, zoe).code == "not-enough-replicas",
+    )
     stalled.settimeout(BODY_TIMEOUT_SECONDS + TIMEOUT_SECONDS)
     response = Response.read_from(stalled, "POST /v1/sessions with an incomplete body")
     check_raw_problem(client, response, "POST", "/v1/sessions", "body-timeout")
@@ -1104,9 +1243,11 @@ def check_shutdown(client, node, auth):
     """After SIGTERM, long polls return early, and a /readyz request that is in progress gets `not-ready`."""
     client.ok(200, "GET", "/readyz")
     wait = json.dumps({"wait_seconds": 20}).encode()
-    poll = (f"POST /v1/queues/orders/leases HTTP/1.1\r\nHost: localhost\r\nAuthorization: "
-            f"{auth['authorization']}\r\nContent-Type: application/json\r\n"
-            f"Content-Length: {len(wait)}\r\n\r\n").encode() + wait
+    poll = (
+        f"POST /v1/queues/orders/leases HTTP/1.1\r\nHost: localhost\r\nAuthorization: "
+        f"{auth['authorization']}\r\nContent-Type: application/json\r\n"
+        f"Content-Length: {len(wait)}\r\n\r\n"
+    ).encode() + wait
     partial_head = b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n"
     with node.connect(timeout=TIMEOUT_SECONDS) as waiting, node.connect(timeout=TIMEOUT_SECONDS) as probe:
         waiting.sendall(poll)
@@ -1133,8 +1274,13 @@ def test_every_documented_problem_code_is_triggered(sandbox):
     password_file = sandbox.directory / "password"
     password_file.write_text(password_for("root") + "\n")
     endpoint = Endpoint(sandbox)
-    node = sandbox.node(AUTH__REGISTRATION="closed", AUTH__ADMIN_USERNAME="root", **endpoint.settings,
-                        AUTH__ADMIN_PASSWORD_FILE=password_file, HTTP__MAX_BODY_BYTES=MAX_BODY_BYTES).start()
+    node = sandbox.node(
+        AUTH__REGISTRATION="closed",
+        AUTH__ADMIN_USERNAME="root",
+        **endpoint.settings,
+        AUTH__ADMIN_PASSWORD_FILE=password_file,
+        HTTP__MAX_BODY_BYTES=MAX_BODY_BYTES,
+    ).start()
     admin, receipt = check_closed_registration_errors(client, node)
     check_webhooks(client, admin, endpoint)
     check_lockout(client, admin)

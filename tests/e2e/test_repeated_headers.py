@@ -18,6 +18,7 @@ def test_queue_urls_repeat_only_a_short_host(node, client):
         sqs = boto_client(node, key)
         sqs.meta.events.register("before-sign", lambda request, **_: request.headers.add_header("Host", host))
         return sqs.list_queues()["QueueUrls"]
+
     assert list_queues(LONG[:260])[0].startswith(f"https://{LONG[:260]}/")
     with pytest.raises(ClientError, match="`Host` header exceeds"):
         list_queues(LONG[:261])
@@ -28,8 +29,12 @@ def test_no_response_repeats_a_long_header(client):
     client.expect(201, "PUT", "/v1/queues/q", {})
     client.expect(431, "GET", "/v1/queues", headers={"host": LONG})
     client.expect(431, "GET", f"https://{LONG}/v1/queues", headers={"host": "localhost"})
-    requests = [("POST", "/v1/queues/q/messages", {"messages": [{"body": "x"}]}), ("POST", "/v1/queues/q/leases", {"wait_seconds": 0}),
-                ("PATCH", "/v1/queues/q", {"paused": False}), ("POST", "/", {})]
+    requests = [
+        ("POST", "/v1/queues/q/messages", {"messages": [{"body": "x"}]}),
+        ("POST", "/v1/queues/q/leases", {"wait_seconds": 0}),
+        ("PATCH", "/v1/queues/q", {"paused": False}),
+        ("POST", "/", {}),
+    ]
     for name in HEADERS:
         for request in requests:
             response = client.request(*request, headers={name: LONG})

@@ -16,7 +16,9 @@ def publish(node, topic, numbers):
     with closing(connect(node, keep_alive=True)) as client:
         for first in numbers[::BATCH]:
             messages = [{"body": str(number)} for number in range(first, first + BATCH)]
-            response = client.expect(201, "POST", f"/v1/{topic}/messages", {"messages": messages}, {"Idempotency-Key": str(first)})
+            response = client.expect(
+                201, "POST", f"/v1/{topic}/messages", {"messages": messages}, {"Idempotency-Key": str(first)}
+            )
             assert response["failed_count"] == 0
 
 
@@ -24,11 +26,15 @@ def acknowledge_all(node, source):
     """Receives and acknowledges messages until none is left. Returns each of them once."""
     messages = {}
     with closing(connect(node, keep_alive=True)) as client:
+
         def is_drained():
-            while batch := client.expect(200, "POST", f"/v1/{source}/leases", {"max_messages": BATCH, "lease_seconds": 30})["messages"]:
+            while batch := client.expect(
+                200, "POST", f"/v1/{source}/leases", {"max_messages": BATCH, "lease_seconds": 30}
+            )["messages"]:
                 client.expect(200, "POST", f"/v1/{source}/settlements", {"ack": [it["receipt"] for it in batch]})
                 messages.update((it["id"], it) for it in batch)
             return client.expect(200, "GET", f"/v1/{source}")["stats"]["bytes"] == 0
+
         wait_until(f"{source} is empty", is_drained, TIMEOUT_SECONDS)
     return list(messages.values())
 
@@ -54,14 +60,22 @@ def test_second_half_is_replayed_after_the_dispatcher_is_replaced(sandbox, count
     dispatcher.kill()
     waiting = f"{topic}/subscriptions/waiting"
     client = survivor.client("alice", timeout=60)
-    wait_until("the replay waits for the third replica",
-               lambda: "still starting" in client.request("PUT", f"/v1/{waiting}", {"start_at": start_at}).text)
+    wait_until(
+        "the replay waits for the third replica",
+        lambda: "still starting" in client.request("PUT", f"/v1/{waiting}", {"start_at": start_at}).text,
+    )
     replacement = cluster.spawn_extra_node()
     cluster.nodes.remove(dispatcher)
     change = {"kind": "replace", "node": old_id, "new_node": replacement.wait_for_non_member_id()}
-    wait_until("the replacement is accepted",
-               lambda: client.request("POST", "/v1/cluster/layout/changes", change).status == 202)
-    wait_until("the replacement is complete", lambda: not call(survivor, 200, "GET", "cluster/layout").get("change"), TIMEOUT_SECONDS)
+    wait_until(
+        "the replacement is accepted",
+        lambda: client.request("POST", "/v1/cluster/layout/changes", change).status == 202,
+    )
+    wait_until(
+        "the replacement is complete",
+        lambda: not call(survivor, 200, "GET", "cluster/layout").get("change"),
+        TIMEOUT_SECONDS,
+    )
     replacement.wait_until_ready()
     other.kill()
     other.start()
@@ -76,11 +90,22 @@ def test_second_half_is_replayed_after_the_dispatcher_is_replaced(sandbox, count
 
     view = call(replacement, 200, "GET", topic)
     assert (view["subscription_count"], view["stats"]["kept_messages"]) == (3, count)
-    wait_for_value("the kept messages", lambda: sum(it.metric_sum("tertulia_kept_messages") for it in cluster.nodes), count)
-    for invalid in ({"start_at": "9999-01-01T00:00:00Z"}, {"start_at": "yesterday"}, {"start_at": start_at, "start": "new"}):
+    wait_for_value(
+        "the kept messages", lambda: sum(it.metric_sum("tertulia_kept_messages") for it in cluster.nodes), count
+    )
+    for invalid in (
+        {"start_at": "9999-01-01T00:00:00Z"},
+        {"start_at": "yesterday"},
+        {"start_at": start_at, "start": "new"},
+    ):
         assert call(survivor, 422, "PUT", f"{topic}/subscriptions/invalid", invalid)["errors"][0]["field"] == "start_at"
 
     call(survivor, 200, "PATCH", topic, {"keep_seconds": 1})
-    wait_for_value("the kept messages", lambda: call(other, 200, "GET", topic)["stats"]["kept_messages"], 0, timeout=TIMEOUT_SECONDS)
+    wait_for_value(
+        "the kept messages",
+        lambda: call(other, 200, "GET", topic)["stats"]["kept_messages"],
+        0,
+        timeout=TIMEOUT_SECONDS,
+    )
     assert sum(it.metric_sum("tertulia_messages_expired_total") for it in cluster.nodes) == 0
     assert call(survivor, 200, "GET", waiting)["stats"]["ready"] == count // 2

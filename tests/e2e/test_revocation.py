@@ -45,7 +45,9 @@ def test_revocation_ends_open_connections_on_every_node(nodes, collection, is_al
     credential_id, token = create(nodes[1], collection)
     _, other_token = create(nodes[2], collection)
     polls = [node.bearer(token, **PATIENT).send("POST", QUEUE + "/leases", {"wait_seconds": 20}) for node in nodes]
-    events = [open_stream(node, path, f"Bearer {token}") for node in nodes for path in (QUEUE + "/stream", "/v1/events")]
+    events = [
+        open_stream(node, path, f"Bearer {token}") for node in nodes for path in (QUEUE + "/stream", "/v1/events")
+    ]
     websockets = [open_websocket(node, token) for node in nodes]
 
     admin.expect(204, "DELETE", f"/v1/users/bob/{collection}" + ("" if is_all else f"/{credential_id}"))
@@ -71,8 +73,13 @@ def test_only_an_unrestricted_key_manages_its_users_credentials(nodes):
     key_id, token = create(nodes[0], "api-keys")
     for restriction in {"scopes": ["manage"]}, {"queues": ["*"]}:
         restricted = nodes[0].bearer(create(nodes[0], "api-keys", **restriction)[1], **PATIENT)
-        for method, path in (("GET", "api-keys"), ("DELETE", "api-keys"), ("DELETE", f"api-keys/{key_id}"),
-                             ("GET", "sessions"), ("DELETE", "sessions")):
+        for method, path in (
+            ("GET", "api-keys"),
+            ("DELETE", "api-keys"),
+            ("DELETE", f"api-keys/{key_id}"),
+            ("GET", "sessions"),
+            ("DELETE", "sessions"),
+        ):
             for name in "bob", "me":
                 restricted.expect(403, method, f"/v1/users/{name}/{path}")
     unrestricted = nodes[0].bearer(token, **PATIENT)

@@ -21,6 +21,7 @@ def check_sqs_credentials(node, key):
     def attempt():
         response = SignedClient(node, key).json("ListQueues", {})
         return response.status != 503 and response
+
     response = wait_until(f"{node.name} serves SQS requests", attempt, TIMEOUT_SECONDS)
     assert response.status == 200, response
 
@@ -49,10 +50,15 @@ class FailoverClient:
                 assert "CERTIFICATE" not in str(error), error
                 return errors.append(error)
             return errors.append(response) if response.status == 503 else response
+
         response = wait_until(lambda: errors[-3:], attempt, TIMEOUT_SECONDS)
         assert response.status in (status if isinstance(status, range) else [status]), response
         # A lease can expire on a starved machine, and its message is then delivered again.
-        codes = set(re.findall(r'"code":"([a-z-]+)"', response.text)) if (response.json or {}).get("failed_count") else set()
+        codes = (
+            set(re.findall(r'"code":"([a-z-]+)"', response.text))
+            if (response.json or {}).get("failed_count")
+            else set()
+        )
         assert codes <= ({"lease-lost", "not-enough-replicas"} if may_lose_lease else set()), response
         return response.json
 
@@ -67,6 +73,7 @@ class FailoverClient:
             options = {"max_messages": 100, "wait_seconds": 1, "auto_ack": True}
             bodies.extend(it["body"] for it in self.expect(200, "POST", f"{path}/leases", options)["messages"])
             return len(bodies) >= count
+
         wait_until(lambda: f"{count} messages from {path}, got {bodies}", is_complete, TIMEOUT_SECONDS)
         return bodies
 
@@ -89,8 +96,13 @@ def test_full_rotation_under_load(sandbox):
     session = FailoverClient(nodes, ca_file, first.tokens["alice"])
     worker = FailoverClient(nodes, ca_file, session.expect(201, "POST", "/v1/api-keys", {"name": "worker"})["secret"])
     grouped, load, failing, topic = "/v1/queues/grouped", "/v1/queues/load", "/v1/queues/failing", "/v1/topics/news"
-    for path, settings in [(grouped, {"ordering": "group"}), (load, {}), (failing, {}), (topic, {}),
-                           (f"{topic}/subscriptions/all", {})]:
+    for path, settings in [
+        (grouped, {"ordering": "group"}),
+        (load, {}),
+        (failing, {}),
+        (topic, {}),
+        (f"{topic}/subscriptions/all", {}),
+    ]:
         session.expect(range(200, 202), "PUT", path, settings)
     schedules = [f"{path}/schedules/yearly" for path in (grouped, topic)]
     schedule = {"cron": "@yearly", "message": {"body": "scheduled", "group_id": "g"}, "paused": True}
@@ -108,7 +120,13 @@ def test_full_rotation_under_load(sandbox):
     [leased] = worker.expect(200, "POST", f"{failing}/leases", {"wait_seconds": 10})["messages"]
     worker.expect(204, "POST", f"{failing}/leases/{leased['receipt']}/releases", {"outcome": "poison"})
     worker.send(grouped, "old", group_id="g", dedup_id="once")
-    keyed = (201, "POST", f"{grouped}/messages", {"messages": [{"body": "keyed", "group_id": "g"}]}, {"idempotency-key": "k"})
+    keyed = (
+        201,
+        "POST",
+        f"{grouped}/messages",
+        {"messages": [{"body": "keyed", "group_id": "g"}]},
+        {"idempotency-key": "k"},
+    )
     worker.expect(*keyed)
 
     sent, received, stopped = set(), set(), threading.Event()
@@ -118,7 +136,9 @@ def test_full_rotation_under_load(sandbox):
             if stopped.wait(0.1):
                 return
             bodies = [f"{number}.{index}" for index in range(10)]
-            worker.expect(201, "POST", f"{load}/messages", {"messages": [{"body": it, "dedup_id": it} for it in bodies]})
+            worker.expect(
+                201, "POST", f"{load}/messages", {"messages": [{"body": it, "dedup_id": it} for it in bodies]}
+            )
             sent.update(bodies)
 
     # Held while the consumer has receipts.
@@ -129,7 +149,9 @@ def test_full_rotation_under_load(sandbox):
             options = {"max_messages": 100, "wait_seconds": 1, "lease_seconds": 5}
             if messages := worker.expect(200, "POST", f"{load}/leases", options)["messages"]:
                 received.update(it["body"] for it in messages)
-                worker.expect(200, "POST", f"{load}/settlements", {"ack": [it["receipt"] for it in messages]}, may_lose_lease=True)
+                worker.expect(
+                    200, "POST", f"{load}/settlements", {"ack": [it["receipt"] for it in messages]}, may_lose_lease=True
+                )
 
     def consume():
         while not stopped.wait(0.1):
@@ -139,9 +161,12 @@ def test_full_rotation_under_load(sandbox):
 
     def restart_all(*secrets):
         for node, node_id in zip(nodes, ids):
-            wait_until(f"{node.name} may stop",
-                       lambda: session.expect(200, "GET", f"/v1/cluster/nodes/{node_id}/ok-to-stop")["ok_to_stop"],
-                       TIMEOUT_SECONDS, 0.25)
+            wait_until(
+                f"{node.name} may stop",
+                lambda: session.expect(200, "GET", f"/v1/cluster/nodes/{node_id}/ok-to-stop")["ok_to_stop"],
+                TIMEOUT_SECONDS,
+                0.25,
+            )
             node.stop()
             node.settings["SECRET"] = ",".join(secrets)
             node.spawn().wait_until_ready(interval=0.25)
@@ -160,12 +185,16 @@ def test_full_rotation_under_load(sandbox):
             restart_all(old, new)
             wait_for_phase(first, "added")
             assert distribute_ca() == 2
-            [held] = worker.expect(200, "POST", f"{created[0]}/leases", {"wait_seconds": 10, "lease_seconds": 900})["messages"]
+            [held] = worker.expect(200, "POST", f"{created[0]}/leases", {"wait_seconds": 10, "lease_seconds": 900})[
+                "messages"
+            ]
             cursor = session.expect(200, "GET", "/v1/queues?limit=1")["next_cursor"]
 
             restart_all(new, old)
             wait_for_phase(first, "removing")
-            assert [(len(it["secret_ids"]), it["old_secret_records"]) for it in status(first)["members"]] == [(2, 0)] * 3
+            assert [(len(it["secret_ids"]), it["old_secret_records"]) for it in status(first)["members"]] == [
+                (2, 0)
+            ] * 3
             assert [node.metrics("alice")["tertulia_old_secret_records"] for node in nodes] == [0] * 3
             session.expect(200, "GET", f"/v1/queues?limit=1&cursor={cursor}")
             worker.expect(204, "DELETE", f"{created[0]}/leases/{held['receipt']}")
@@ -203,7 +232,9 @@ def test_full_rotation_under_load(sandbox):
     logged = [len(node.log()) for node in nodes]
     intruder = cluster.spawn_extra_node(SECRET=old)
     wait_until("the node with the old secret reports the cause", lambda: MISMATCH in intruder.log(), TIMEOUT_SECONDS)
-    wait_until("a member reports the cause", lambda: any(MISMATCH in node.log()[start:] for node, start in zip(nodes, logged)))
+    wait_until(
+        "a member reports the cause", lambda: any(MISMATCH in node.log()[start:] for node, start in zip(nodes, logged))
+    )
     assert intruder.status("/readyz") == 503 and len(status(first)["members"]) == 3
     nodes[2].stop()
     nodes[2].settings["SECRET"] = old
@@ -266,18 +297,29 @@ def test_recovery_and_replacement_need_both_secrets(sandbox):
     for node in (first, second):
         node.wait_until_ready()
 
-    for name, secret, code, text in [("old", old, 1, "running with a different secret"), ("new", new, DATA_DIR, "is not listed")]:
+    for name, secret, code, text in [
+        ("old", old, 1, "running with a different secret"),
+        ("new", new, DATA_DIR, "is not listed"),
+    ]:
         command, env = [lost.binary, "cluster", "recover", "--yes"], lost.environment() | {"TERTULIA_SECRET": secret}
-        assert sandbox.run(name, command, TIMEOUT_SECONDS, env=env)[0] == code and text in sandbox.log(name), sandbox.log(name)
+        assert sandbox.run(name, command, TIMEOUT_SECONDS, env=env)[0] == code and text in sandbox.log(name), (
+            sandbox.log(name)
+        )
 
     def is_changing():
         return bool(alice.expect(200, "GET", "/v1/cluster/layout").get("change"))
 
     spare = cluster.spawn_extra_node(SECRET=new)
     replace = {"kind": "replace", "node": lost_id, "new_node": spare.wait_for_non_member_id()}
-    wait_until("the replacement is accepted",
-               lambda: alice.request("POST", "/v1/cluster/layout/changes", replace).status == 202, TIMEOUT_SECONDS, 0.25)
-    wait_until("the copy stops", lambda: "this node does not list" in spare.log() or not is_changing(), TIMEOUT_SECONDS, 0.25)
+    wait_until(
+        "the replacement is accepted",
+        lambda: alice.request("POST", "/v1/cluster/layout/changes", replace).status == 202,
+        TIMEOUT_SECONDS,
+        0.25,
+    )
+    wait_until(
+        "the copy stops", lambda: "this node does not list" in spare.log() or not is_changing(), TIMEOUT_SECONDS, 0.25
+    )
     assert is_changing(), "the replacement completed without a copy of the queue"
 
     spare.stop()

@@ -20,11 +20,19 @@ def spawn(sandbox, tmp_path):
     temporary.mkdir()
 
     def spawn(*args, **env):
-        process = subprocess.Popen([sandbox.binary, "sandbox", *args], cwd=temporary, env={"TMPDIR": temporary, "HOME": temporary} | env,
-                                   text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        process = subprocess.Popen(
+            [sandbox.binary, "sandbox", *args],
+            cwd=temporary,
+            env={"TMPDIR": temporary, "HOME": temporary} | env,
+            text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
         sandbox.cleanup.enter_context(process)
         sandbox.cleanup.callback(process.kill)
         return process
+
     yield spawn
     assert list(temporary.iterdir()) == []
 
@@ -45,11 +53,18 @@ def write_definitions(tmp_path, **lists):
 
 @pytest.mark.gate
 def test_sandboxes_are_independent_of_each_other_and_of_the_environment(spawn, tmp_path):
-    file = write_definitions(tmp_path, users=[{"name": "shop"}], queues=[{"name": "orders", "owner": "shop"}],
-                             topics=[{"name": "news", "owner": "shop"}],
-                             subscriptions=[{"topic": "news", "name": "all", "owner": "shop", "deliver_to": "orders"}])
+    file = write_definitions(
+        tmp_path,
+        users=[{"name": "shop"}],
+        queues=[{"name": "orders", "owner": "shop"}],
+        topics=[{"name": "news", "owner": "shop"}],
+        subscriptions=[{"topic": "news", "name": "all", "owner": "shop", "deliver_to": "orders"}],
+    )
     names = "ENDPOINT CA TOKEN TOKEN_FILE PROFILE SECRET DATA_DIR HTTP__LISTEN CLUSTER__JOIN UNKNOWN".split()
-    processes = [spawn("--exit-with-stdin", "--definitions", file, **{f"TERTULIA_{it}": file for it in names}), spawn("--exit-with-stdin")]
+    processes = [
+        spawn("--exit-with-stdin", "--definitions", file, **{f"TERTULIA_{it}": file for it in names}),
+        spawn("--exit-with-stdin"),
+    ]
     first, second = map(connect, processes)
     first.expect(201, "POST", "/v1/topics/news/messages", {"messages": [{"body": "hello"}]})
     assert first.expect(200, "POST", "/v1/queues/orders/leases", {"wait_seconds": 15})["messages"][0]["body"] == "hello"
@@ -72,8 +87,12 @@ def test_a_signal_deletes_the_data(spawn, tmp_path, stop, is_ready):
 
 def test_a_failed_start_names_its_cause(spawn, tmp_path):
     invalid = write_definitions(tmp_path, queues=[{"name": "orders", "settings": {"lease_second": 1}}])
-    for process, cause in [(spawn("--definitions", invalid), "lease_second"), (spawn("--definitions", "missing.json"), "missing.json"),
-                           (spawn("--definitions", "-", "--exit-with-stdin"), "pass a file"), (spawn(TMPDIR=invalid), "TMPDIR")]:
+    for process, cause in [
+        (spawn("--definitions", invalid), "lease_second"),
+        (spawn("--definitions", "missing.json"), "missing.json"),
+        (spawn("--definitions", "-", "--exit-with-stdin"), "pass a file"),
+        (spawn(TMPDIR=invalid), "TMPDIR"),
+    ]:
         output, error = process.communicate(timeout=TIMEOUT_SECONDS)
         assert process.returncode != 0 and output == "" and cause in error
 

@@ -47,17 +47,37 @@ class Sources:
     def __init__(self, nodes, dispatcher):
         def add(name, **options):
             return create_on(nodes, dispatcher, f"{dispatcher.name}-{name}", **options)
-        self.grouped, self.purged, self.undeduplicated = add("grouped", ordering="group"), add("purged"), add("raw", dedup_window_seconds=0)
-        self.subscription, self.linked = add("news", kind="topics"), create(nodes, "queues", f"{dispatcher.name}-linked")
-        call(dispatcher, 201, "PUT", f"{target_of(self.subscription)}/subscriptions/link", {"deliver_to": name_of(self.linked)})
+
+        self.grouped, self.purged, self.undeduplicated = (
+            add("grouped", ordering="group"),
+            add("purged"),
+            add("raw", dedup_window_seconds=0),
+        )
+        self.subscription, self.linked = (
+            add("news", kind="topics"),
+            create(nodes, "queues", f"{dispatcher.name}-linked"),
+        )
+        call(
+            dispatcher,
+            201,
+            "PUT",
+            f"{target_of(self.subscription)}/subscriptions/link",
+            {"deliver_to": name_of(self.linked)},
+        )
         self.targets = [self.grouped, self.purged, self.undeduplicated, target_of(self.subscription)]
-        self.removed = {source: [] for source in (self.grouped, self.purged, self.undeduplicated, self.subscription, self.linked)}
+        self.removed = {
+            source: [] for source in (self.grouped, self.purged, self.undeduplicated, self.subscription, self.linked)
+        }
 
     def wait_for_tick(self, node, tick):
         """Waits for the messages of a tick, then purges one and acknowledges another."""
         for source in self.removed:
-            wait_until(f"{source} has the tick {timestamp(tick)}", lambda: timestamp(tick) in ticks_of(browse(node, source)),
-                       TIMEOUT_SECONDS, 0.25)
+            wait_until(
+                f"{source} has the tick {timestamp(tick)}",
+                lambda: timestamp(tick) in ticks_of(browse(node, source)),
+                TIMEOUT_SECONDS,
+                0.25,
+            )
         self.removed[self.purged] += browse(node, self.purged)
         call(node, 200, "DELETE", f"{self.purged}/messages")
         self.removed[self.undeduplicated] += receive(node, self.undeduplicated, 10, wait_seconds=30, auto_ack=True)
@@ -104,12 +124,28 @@ def ticked(nodes):
         it.wait_for_tick(stable, second)
     duplicates = count_ticks([early, stable], "duplicate")
     late.kill()
-    wait_until("a new dispatcher finds the tick", lambda: count_ticks([early, stable], "duplicate") > duplicates, TIMEOUT_SECONDS, 0.25)
+    wait_until(
+        "a new dispatcher finds the tick",
+        lambda: count_ticks([early, stable], "duplicate") > duplicates,
+        TIMEOUT_SECONDS,
+        0.25,
+    )
     late.start()
-    wait_until("the restarted dispatcher finds its ticks", lambda: count_ticks([late], "duplicate") >= len(sources[1].targets),
-               TIMEOUT_SECONDS, 0.25)
-    return SimpleNamespace(ticks=[timestamp(first), timestamp(second)], message=message, sources=sources, suspended=suspended,
-                           resumed=resumed, recreated=recreated, replaced=replaced)
+    wait_until(
+        "the restarted dispatcher finds its ticks",
+        lambda: count_ticks([late], "duplicate") >= len(sources[1].targets),
+        TIMEOUT_SECONDS,
+        0.25,
+    )
+    return SimpleNamespace(
+        ticks=[timestamp(first), timestamp(second)],
+        message=message,
+        sources=sources,
+        suspended=suspended,
+        resumed=resumed,
+        recreated=recreated,
+        replaced=replaced,
+    )
 
 
 @pytest.mark.timeout(600)
@@ -125,7 +161,9 @@ def test_each_tick_sends_one_message_despite_failovers(nodes, ticked):
 def test_earlier_ticks_are_not_caught_up_after_a_resume_or_in_a_new_queue(nodes, ticked):
     for queue in (ticked.resumed, ticked.replaced):
         wait_for_value(f"the ticks in {queue}", lambda: ticks_of(browse(nodes[2], queue)), ticked.ticks[1:])
-    assert call(nodes[2], 200, "GET", f"{ticked.recreated}/schedules")["items"] == browse(nodes[2], ticked.recreated) == []
+    assert (
+        call(nodes[2], 200, "GET", f"{ticked.recreated}/schedules")["items"] == browse(nodes[2], ticked.recreated) == []
+    )
 
 
 def test_suspended_schedule_skips_its_ticks(nodes, ticked):
@@ -143,19 +181,29 @@ def test_every_node_reports_the_last_tick(nodes, ticked):
             wait_for_value(f"the last tick of {target}", lambda: last_tick(node, target), ("sent", ticked.ticks[1]))
         wait_for_value("the suspended tick", lambda: last_tick(node, ticked.suspended), ("failed", ticked.ticks[1]))
         assert "no longer has" in call(node, 200, "GET", f"{ticked.suspended}/schedules/tick")["last_outcome_detail"]
-    wait_for_value("the failing schedules", lambda: sum(node.metrics()["tertulia_schedules_failing"] for node in nodes), 1)
+    wait_for_value(
+        "the failing schedules", lambda: sum(node.metrics()["tertulia_schedules_failing"] for node in nodes), 1
+    )
 
 
 def test_metrics_count_each_schedule_on_one_node(nodes, ticked):
     expected = sum(len(it.targets) for it in ticked.sources) + len([ticked.suspended, ticked.resumed, ticked.replaced])
-    wait_for_value("the number of schedules", lambda: sum(node.metrics()["tertulia_schedules"] for node in nodes), expected, interval=0.25)
+    wait_for_value(
+        "the number of schedules",
+        lambda: sum(node.metrics()["tertulia_schedules"] for node in nodes),
+        expected,
+        interval=0.25,
+    )
     assert count_ticks(nodes, "sent") > 0
 
 
 def test_message_is_encrypted_on_disk(nodes, ticked):
     files = [path.read_bytes() for path in (nodes[2].data_dir / "store").iterdir() if path.name != "ballast"]
     cron = call(nodes[2], 200, "GET", f"{ticked.resumed}/schedules/tick")["config"]["cron"]
-    assert [any(text.encode() in content for content in files) for text in (cron, ticked.message["body"])] == [True, False]
+    assert [any(text.encode() in content for content in files) for text in (cron, ticked.message["body"])] == [
+        True,
+        False,
+    ]
 
 
 def test_scheduled_time_survives_dead_lettering_and_a_move_and_reaches_the_command_line(nodes, ticked):
@@ -170,7 +218,9 @@ def test_scheduled_time_survives_dead_lettering_and_a_move_and_reaches_the_comma
     for args in (("browse", "moved", message["id"]), ("receive", "moved", "--wait", "30s")):
         assert re.search(rf"(?m)^ +scheduled_at +{ticked.ticks[0]}$", cli(node, *args))
     # The command stops the worker, which is its parent.
-    output = cli(node, "consume", name_of(queue), "--", "sh", "-c", "echo tick=$TERTULIA_MESSAGE_SCHEDULED_AT; kill $PPID")
+    output = cli(
+        node, "consume", name_of(queue), "--", "sh", "-c", "echo tick=$TERTULIA_MESSAGE_SCHEDULED_AT; kill $PPID"
+    )
     assert f"tick={ticked.ticks[1]}" in output
 
 
@@ -183,13 +233,24 @@ def test_invalid_values_name_their_field(nodes, kind):
         return [error["field"] for error in call(node, 422, method, f"{path}/{name}", body)["errors"]]
 
     for field, value in (
-        *(("cron", cron) for cron in ("", "* * * *", "* * * * * *", "60 * * * *", "*/0 * * * *", "0 0 30 FEB *", "@reboot")),
-        ("time_zone", "Mars/Olympus"), ("time_zone", "../../etc/passwd"), ("catch_up_seconds", 9), ("catch_up_seconds", 86_401),
-        ("message", {"body": "x" * (16 * 1024 + 1)}), ("message.body", {}), ("message.ttl_seconds", {"body": "x", "ttl_seconds": 0}),
-        ("message.priority", {"body": "x", "priority": 32}), ("message.dedup_id", {"body": "x", "dedup_id": "d"}),
+        *(
+            ("cron", cron)
+            for cron in ("", "* * * *", "* * * * * *", "60 * * * *", "*/0 * * * *", "0 0 30 FEB *", "@reboot")
+        ),
+        ("time_zone", "Mars/Olympus"),
+        ("time_zone", "../../etc/passwd"),
+        ("catch_up_seconds", 9),
+        ("catch_up_seconds", 86_401),
+        ("message", {"body": "x" * (16 * 1024 + 1)}),
+        ("message.body", {}),
+        ("message.ttl_seconds", {"body": "x", "ttl_seconds": 0}),
+        ("message.priority", {"body": "x", "priority": 32}),
+        ("message.dedup_id", {"body": "x", "dedup_id": "d"}),
     ):
         change = {field.partition(".")[0]: value}
-        assert rejected_fields("PUT", "new", IDLE | change) == rejected_fields("PATCH", "valid", change) == [field], change
+        assert rejected_fields("PUT", "new", IDLE | change) == rejected_fields("PATCH", "valid", change) == [field], (
+            change
+        )
     for field in IDLE:
         assert rejected_fields("PUT", "new", {name: value for name, value in IDLE.items() if name != field}) == [field]
     assert call(node, 200, "GET", f"{path}/valid") == created
@@ -231,8 +292,12 @@ def test_permissions_and_the_sender(nodes, kind, send):
 @pytest.mark.parametrize(("kind", "send"), KINDS)
 def test_limits_of_an_api_key_apply(nodes, kind, send):
     node, path = nodes[0], f"/v1/{target_of(create(nodes, kind, 'limited'))}/schedules/job"
-    for limits, status in (({kind: ["other"]}, 403), ({"scopes": ["manage"]}, 403), ({"scopes": [send]}, 403),
-                           ({kind: ["limit*"], "scopes": ["manage", send]}, 201)):
+    for limits, status in (
+        ({kind: ["other"]}, 403),
+        ({"scopes": ["manage"]}, 403),
+        ({"scopes": [send]}, 403),
+        ({kind: ["limit*"], "scopes": ["manage", send]}, 201),
+    ):
         key = call(node, 201, "POST", "api-keys", {"name": "limited"} | limits)
         node.bearer(key["secret"], retry_interval=0.2).expect(status, "PUT", path, IDLE)
 
@@ -255,8 +320,11 @@ def test_run_now_sends_as_the_caller_and_is_not_a_tick(nodes, kind, send):
         first = run(status, "first")
     assert run(201, "first").items() >= {"status": "duplicate", "id": first["id"]}.items()
     assert run(201, "second")["id"] != first["id"]
-    wait_for_value("the messages", lambda: [(it["body"], it["sender"], it.get("scheduled_at")) for it in browse(node, source)],
-                   [("idle", user, None)] * 2)
+    wait_for_value(
+        "the messages",
+        lambda: [(it["body"], it["sender"], it.get("scheduled_at")) for it in browse(node, source)],
+        [("idle", user, None)] * 2,
+    )
     assert call(node, 200, "GET", path) == created and created["last_outcome"] == "none"
 
 
@@ -278,7 +346,13 @@ def test_skipped_tick_is_reported_until_a_restart(sandbox):
     alice.expect(200, "PATCH", "/v1/queues/full", {"max_bytes": 1})
     alice.expect(201, "PUT", path, IDLE | {"cron": "* * * * *", "catch_up_seconds": 10})
     assert alice.expect(429, "POST", f"{path}/runs")["code"] == "quota-exceeded"
-    wait_for_value("the outcome", lambda: alice.expect(200, "GET", path)["last_outcome"], "skipped", timeout=TIMEOUT_SECONDS, interval=0.5)
+    wait_for_value(
+        "the outcome",
+        lambda: alice.expect(200, "GET", path)["last_outcome"],
+        "skipped",
+        timeout=TIMEOUT_SECONDS,
+        interval=0.5,
+    )
     paused = alice.expect(200, "PATCH", path, {"paused": True})
     assert paused["last_outcome"] == "skipped" and paused["last_outcome_detail"]
     node.kill()
@@ -321,7 +395,13 @@ def test_command_line(nodes, kind, flags):
     def config():
         return json.loads(run("show", "job", "-o", "json"))["config"]
 
-    create_args = ("job", "hello", "--cron", IDLE["cron"], *"--time-zone Europe/Madrid --catch-up 1h --priority 5 --attribute a=b".split())
+    create_args = (
+        "job",
+        "hello",
+        "--cron",
+        IDLE["cron"],
+        *"--time-zone Europe/Madrid --catch-up 1h --priority 5 --attribute a=b".split(),
+    )
     assert run("create", *create_args) == "schedule cli/job created\n"
     assert "already exists" in run("create", *create_args)
     created = config()

@@ -24,6 +24,7 @@ def fill(node, source, count, **fields):
         with closing(connect(node, keep_alive=True)) as client:
             for _ in range(count // BATCH // SENDERS):
                 client.expect(201, "POST", f"/v1/{messages_path(source)}", body)
+
     run_concurrently(SENDERS, send_share)
 
 
@@ -66,6 +67,7 @@ def test_priority_survives_a_link_dead_lettering_a_redrive_and_a_move(nodes):
     def wait_for_arrival(queue):
         def find():
             return [it["id"] for it in call(node, 200, "GET", f"{queue}/messages")["items"] if it.get("priority") == 7]
+
         return wait_until(f"the message is in {queue}", find)
 
     send(node, create(nodes, "topics", "linked", deliver_to="work"), "urgent", priority=7)
@@ -105,7 +107,9 @@ def test_group_limit_holds_across_nodes_and_wakes_long_polls(nodes, kind):
         assert len(poll.result()) == 1
 
 
-@pytest.mark.parametrize(("kind", "change"), [("queues", {"rate_limit_seconds": 1}), ("topics", {"rate_limit_messages": 0})])
+@pytest.mark.parametrize(
+    ("kind", "change"), [("queues", {"rate_limit_seconds": 1}), ("topics", {"rate_limit_messages": 0})]
+)
 def test_rate_limit_counts_redeliveries_and_a_change_wakes_long_polls(nodes, kind, change):
     source = create(nodes, kind, "daily", rate_limit_messages=3, rate_limit_seconds=DAY_SECONDS)
     send(nodes[0], source, "x")
@@ -129,6 +133,7 @@ def test_long_polls_on_all_nodes_share_the_rate(nodes):
     def poll(index):
         assert receive(nodes[index % 3], queue, wait_seconds=30)
         return time.monotonic() - started
+
     for count, seconds in enumerate(sorted(run_concurrently(12, poll)), 1):
         assert count <= 5 + 5 * (seconds + 0.01)
 
@@ -194,8 +199,11 @@ def test_policies_hold_behind_a_backlog_through_a_failover_and_a_restart(nodes):
     dispatcher.start()
     send_urgent("restart")
     for queue in (bulk, tenants):
-        wait_for_value("the replicas are in sync",
-                       lambda: {it["state"] for it in call(others[0], 200, "GET", queue)["stats"]["replicas"]}, {"in_sync"})
+        wait_for_value(
+            "the replicas are in sync",
+            lambda: {it["state"] for it in call(others[0], 200, "GET", queue)["stats"]["replicas"]},
+            {"in_sync"},
+        )
         # The send skips a replica that is still reconnecting, and `in_sync` allows for some lag. A listing makes it catch up.
         for node in nodes:
             call(node, 200, "GET", f"{queue}/messages")

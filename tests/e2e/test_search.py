@@ -57,15 +57,25 @@ def test_every_field_and_state_is_searched(client, name):
 
     found = {it["state"]: it for it in find(source, "JOB", limit=2)}
     assert [(it["queue"], it["body"]) for it in found.values()] == [
-        *((name, f"job {state}") for state in ("retrying", "leased", "delayed", "ready")), ("dead", "job dead")]
+        *((name, f"job {state}") for state in ("retrying", "leased", "delayed", "ready")),
+        ("dead", "job dead"),
+    ]
     assert all(it["body"] == f"job {state}" for state, it in found.items())
     assert "first_due_at" in found["delayed"] and "first_received_at" not in found["ready"]
     assert source.call(200, "GET", f"/messages/{failed['id']}")["first_received_at"] == failed["first_received_at"]
     for field, text, state in [
-        ("uuid", poisoned["uuid"], "dead"), ("uuid", failed["uuid"].upper(), "retrying"), ("id", poisoned["id"], "dead"),
-        ("id", found["dead"]["id"], "dead"), ("id", found["delayed"]["id"], "delayed"), ("dedup_id", "invoice-17", "delayed"),
-        ("group_id", "tenant-9", "ready"), ("attribute", "customer=Ana", "ready"), ("attribute", "Ana", "ready"),
-        ("last_error", "at charge", "retrying"), ("last_error", "such table", "dead"), ("body", "leased", "leased"),
+        ("uuid", poisoned["uuid"], "dead"),
+        ("uuid", failed["uuid"].upper(), "retrying"),
+        ("id", poisoned["id"], "dead"),
+        ("id", found["dead"]["id"], "dead"),
+        ("id", found["delayed"]["id"], "delayed"),
+        ("dedup_id", "invoice-17", "delayed"),
+        ("group_id", "tenant-9", "ready"),
+        ("attribute", "customer=Ana", "ready"),
+        ("attribute", "Ana", "ready"),
+        ("last_error", "at charge", "retrying"),
+        ("last_error", "such table", "dead"),
+        ("body", "leased", "leased"),
     ]:
         assert bodies(find(source, text)) == bodies(find(source, text, field=field)) == [f"job {state}"], text
         assert not find(source, text, field="uuid" if field == "body" else "body"), text
@@ -111,7 +121,10 @@ def test_message_that_moves_during_the_search_is_found(client):
     assert bodies(find(queue, "job", cursor=cursor)) == ["job 1", "job 2"]
     cursor = next(it for it in pages(client, queue, "job", limit=1) if it["items"])["next_cursor"]
     assert dead.call(200, "POST", "/redrives", {})["moved_count"] == 2
-    assert {(it["queue"], it["body"]) for it in find(queue, "job", cursor=cursor)} == {("jobs", "job 1"), ("jobs", "job 2")}
+    assert {(it["queue"], it["body"]) for it in find(queue, "job", cursor=cursor)} == {
+        ("jobs", "job 1"),
+        ("jobs", "job 2"),
+    }
 
 
 @pytest.mark.parametrize("kind", ["queues", "topics"])
@@ -158,6 +171,7 @@ def test_search_finds_a_message_that_keeps_moving_or_is_incomplete(cluster, kind
             elif moves and matches == ["job dead"]:
                 redrive("job moving")
                 moves -= 1
+
     assert search(4) == (True, True, [])
     assert search(100) == (False, False, ["moving_messages"])
 
@@ -176,7 +190,9 @@ def test_replica_that_was_down_finds_what_it_missed(cluster):
     first.kill()
     client = through(lagging.start())
     assert [(it["state"], it["last_error"]["reason"]) for it in find(queue, "card", client)] == [
-        ("retrying", "card declined"), ("dead", "card stolen")]
+        ("retrying", "card declined"),
+        ("dead", "card stolen"),
+    ]
     assert client.expect(200, "GET", f"{queue.path}/messages/{failed['id']}")["last_error"]["reason"] == "card declined"
     # Replicas may order keyed messages differently, so another replica starts over.
     assert bodies(find(queue, "job", client, cursor=cursor)) == ["job 1", "job 2", "job 3"]
@@ -187,7 +203,9 @@ def test_replica_that_was_down_finds_what_it_missed(cluster):
 def test_dead_letter_keeps_the_reason_that_its_dispatcher_missed(cluster):
     dead, queue = (Source(through(cluster.nodes[0]), f"queues/{name}") for name in ("dead", "jobs"))
     dispatcher_id = queue.call(200, "GET", "")["stats"]["replicas"][0]["node"]
-    dispatcher, other, _ = sorted(cluster.nodes, key=lambda it: through(it).expect(200, "GET", "/v1/cluster")["node"] != dispatcher_id)
+    dispatcher, other, _ = sorted(
+        cluster.nodes, key=lambda it: through(it).expect(200, "GET", "/v1/cluster")["node"] != dispatcher_id
+    )
     dead.client = queue.client = through(other)
     dispatcher.stop()
     queue.send("job")
@@ -205,6 +223,7 @@ def test_only_matches_leave_the_replica(cluster):
 
     def search(index):
         assert bodies(find(queue, "needle", through(cluster.nodes[index % 3]))) == ["needle"]
+
     run_concurrently(6, search)
     assert sum(node.metric_sum("tertulia_peer_bytes_total") for node in cluster.nodes) - before < 3_000_000
 
@@ -230,12 +249,15 @@ def test_only_a_complete_search_says_not_found(sandbox, node, client):
     queue.send("job secret", "job 2", "job \x1b[2J")
     queue.poison(*queue.receive(max_messages=1))
     wait_until("the dead letter has moved", lambda: len(queue.states()) == 2)
-    key = client.expect(201, "POST", "/v1/api-keys", {"name": "jobs", "scopes": ["browse"], "queues": ["jobs"]})["secret"]
+    key = client.expect(201, "POST", "/v1/api-keys", {"name": "jobs", "scopes": ["browse"], "queues": ["jobs"]})[
+        "secret"
+    ]
 
     def run(name, token, *args):
         env = {"TERTULIA_ENDPOINT": node.url, "TERTULIA_CA": str(node.ca_file), "TERTULIA_TOKEN": token}
         code, _ = sandbox.run(name, [sandbox.binary, "find", "jobs", *args], 60, env)
         return code, sandbox.log(name)
+
     code, output = run("all", node.tokens["alice"], "job")
     assert code == 0 and "3 found, 3 searched" in output and "\ndead " in output and "\x1b" not in output
     code, output = run("absent", node.tokens["alice"], "absent")
@@ -246,5 +268,7 @@ def test_only_a_complete_search_says_not_found(sandbox, node, client):
     code, output = run("raised", node.tokens["alice"], "job", "--max", "4")
     assert code == 0 and "3 found" in output
     code, output = run("denied", key, "secret")
-    assert code == 1 and "skipped the dead-letter queue" in output and "not found" not in output and "secret" not in output
+    assert (
+        code == 1 and "skipped the dead-letter queue" in output and "not found" not in output and "secret" not in output
+    )
     assert dead.states() == ["dead"]

@@ -20,9 +20,15 @@ def test_first_administrator_needs_local_access_or_the_setup_token(node):
     """Proxied clients and web pages cannot register the first user without the setup token from the data directory."""
     user, file = {"username": "eve", "password": PASSWORD}, node.data_dir / "setup-token"
     form = ("content-type", "application/x-www-form-urlencoded")
-    for field in (("x-forwarded-for", "203.0.113.9"), ("forwarded", "for=203.0.113.9"), ("host", "evil.test"),
-                  ("origin", "http://evil.test"), ("sec-fetch-site", "same-site"),
-                  ("cf-connecting-ip", "203.0.113.9"), ("host", "evil.test@localhost")):
+    for field in (
+        ("x-forwarded-for", "203.0.113.9"),
+        ("forwarded", "for=203.0.113.9"),
+        ("host", "evil.test"),
+        ("origin", "http://evil.test"),
+        ("sec-fetch-site", "same-site"),
+        ("cf-connecting-ip", "203.0.113.9"),
+        ("host", "evil.test@localhost"),
+    ):
         node.client().expect(403, "POST", "/v1/users", user, headers=[field])
         node.client().expect(403, "POST", "/registerUser", f"username=eve&password={PASSWORD}", headers=[field, form])
     proxied = [("x-forwarded-for", "203.0.113.9")]
@@ -30,7 +36,9 @@ def test_first_administrator_needs_local_access_or_the_setup_token(node):
     assert os.stat(file).st_mode & 0o077 == 0, "other users can read the setup token"
     token = file.read_text()
     assert token not in node.log(), "the setup token was logged"
-    assert node.client().expect(201, "POST", "/v1/users", user | {"setup_token": token}, headers=proxied)["roles"] == ["admin"]
+    assert node.client().expect(201, "POST", "/v1/users", user | {"setup_token": token}, headers=proxied)["roles"] == [
+        "admin"
+    ]
     node.client().expect(403, "POST", "/v1/users", user | {"username": "second", "setup_token": token}, headers=proxied)
     basic = ("authorization", basic_auth("eve", PASSWORD))
     node.client().expect(200, "GET", "/metrics", headers=[basic, *proxied])
@@ -45,13 +53,21 @@ def test_cookies_and_headers(node):
     cookie = ("cookie", login.headers["set-cookie"].split(";")[0])
     assert cookie[1].startswith("__Host-") and login.headers["x-content-type-options"] == "nosniff"
     for site, status in (("same-site", 403), ("cross-site", 403), ("same-origin", 200)):
-        node.client().expect(status, "GET", "/consumeMessage?nameQueue=victim", headers=[cookie, ("sec-fetch-site", site)])
+        node.client().expect(
+            status, "GET", "/consumeMessage?nameQueue=victim", headers=[cookie, ("sec-fetch-site", site)]
+        )
     for host, is_strict in (("localhost", False), ("broker.example.com", True)):
         response = node.client().request("GET", "/livez", headers=[("host", host)])
         assert response.status == 200
         assert ("strict-transport-security" in response.headers) == is_strict, host
-    for fields in (b"", b"host: a\r\nhost: b\r\n", b"host: a\r\ncontent-length: 1\r\ncontent-length: 2\r\n",
-                   b"host: a\r\nx: a\r\n b\r\n", b"host: a\r\nx: a\0b\r\n", b"host: a\r\nx: a\rb\r\n"):
+    for fields in (
+        b"",
+        b"host: a\r\nhost: b\r\n",
+        b"host: a\r\ncontent-length: 1\r\ncontent-length: 2\r\n",
+        b"host: a\r\nx: a\r\n b\r\n",
+        b"host: a\r\nx: a\0b\r\n",
+        b"host: a\r\nx: a\rb\r\n",
+    ):
         with node.connect() as stream:
             stream.sendall(b"GET /livez HTTP/1.1\r\n" + fields + b"\r\n")
             assert stream.recv(4096).startswith(b"HTTP/1.1 400"), fields
@@ -70,7 +86,9 @@ def test_quotas(node):
         series = 'tertulia_user_usage{user="mallory",quota="messages"} 1\n'
         assert (series in node.client(user).expect(200, "GET", "/metrics")) == is_visible, user
     node.client("victim").expect(200, "PATCH", "/v1/users/mallory", {"quotas": {"queues": 1}})
-    assert "cuota queues" in node.client("mallory").expect(429, "POST", "/createQueue", {"nameQueue": "more"})["message"]
+    assert (
+        "cuota queues" in node.client("mallory").expect(429, "POST", "/createQueue", {"nameQueue": "more"})["message"]
+    )
     node.client("victim").expect(200, "PATCH", "/v1/users/mallory", {"quotas": {"requests_per_second": 1}})
     responses = (node.client("mallory").request("GET", "/v1/users/me") for _ in range(100))
     error = next(response.json for response in responses if response.status == 429)
@@ -97,9 +115,13 @@ def test_basic_guesses_from_the_address_of_a_basic_client(node, client):
 def test_abandoned_basic_guesses_are_counted(node, client):
     assert try_basic(node, PASSWORD) == 200
     with connect(node, source=SHARED_ADDRESS) as stream:
-        blocks = (header_block("GET", "/v1/users/me", [("authorization", basic_auth("alice", f"wrong guess {n}"))])
-                  for n in range(30))
-        stream.sendall(b"".join(frame(HEADERS, END_HEADERS | END_STREAM, 2 * n + 1, block) for n, block in enumerate(blocks)))
+        blocks = (
+            header_block("GET", "/v1/users/me", [("authorization", basic_auth("alice", f"wrong guess {n}"))])
+            for n in range(30)
+        )
+        stream.sendall(
+            b"".join(frame(HEADERS, END_HEADERS | END_STREAM, 2 * n + 1, block) for n, block in enumerate(blocks))
+        )
         node.wait_for_metric('tertulia_logins_total{outcome="rate_limited"}', 20)
     assert try_basic(node, PASSWORD) == 429
 
@@ -108,11 +130,16 @@ def test_abandoned_basic_guesses_are_counted(node, client):
 def test_manage_cannot_send_messages_to_a_dead_letter_queue(node, client):
     mallory, expire = node.register("mallory"), {"dead_letter_expired": True, "retention_seconds": 60}
     redirect = {"dead_letter_queue": "shared"}
-    for queue, settings, permissions in (("shared", {}, ["send", "receive"]), ("payroll", {}, ["manage"]),
-                                         ("invoices", redirect, ["manage"])):
+    for queue, settings, permissions in (
+        ("shared", {}, ["send", "receive"]),
+        ("payroll", {}, ["manage"]),
+        ("invoices", redirect, ["manage"]),
+    ):
         client.expect(201, "PUT", f"/v1/queues/{queue}", settings)
         client.expect(200, "PUT", f"/v1/queues/{queue}/grants/mallory", {"permissions": permissions})
-    node.tokens["key"] = client.expect(201, "POST", "/v1/api-keys", {"name": "deploy", "scopes": ["manage", "send"]})["secret"]
+    node.tokens["key"] = client.expect(201, "POST", "/v1/api-keys", {"name": "deploy", "scopes": ["manage", "send"]})[
+        "secret"
+    ]
     for caller in (mallory, node.client("key")):
         assert "`receive`" in caller.expect(403, "PATCH", "/v1/queues/payroll", redirect | expire)["detail"]
         assert "`receive`" in caller.expect(403, "PATCH", "/v1/queues/invoices", expire)["detail"]
@@ -146,7 +173,12 @@ def test_trusted_proxy_is_never_local(sandbox):
 
 @pytest.mark.gate
 def test_deployment_files_close_registration():
-    files = [*ROOT.glob("cluster/*.toml"), *ROOT.glob("cluster/*.service"), ROOT / "docker/compose.yaml", ROOT / "docker/Dockerfile"]
+    files = [
+        *ROOT.glob("cluster/*.toml"),
+        *ROOT.glob("cluster/*.service"),
+        ROOT / "docker/compose.yaml",
+        ROOT / "docker/Dockerfile",
+    ]
     for file in files:
         assert re.search(r"(?im)^[^#\n]*registration\W+closed", file.read_text()), file
 
@@ -155,7 +187,12 @@ def test_deployment_files_close_registration():
 def test_startup_warns_about_local_registration_and_the_secret(sandbox, node):
     def warnings(node):
         node.announced_url("/v1")
-        return [setting for setting in ("auth.registration", "secret_file") if re.search(rf"Warning: .*{setting}", node.log())]
+        return [
+            setting
+            for setting in ("auth.registration", "secret_file")
+            if re.search(rf"Warning: .*{setting}", node.log())
+        ]
+
     assert warnings(node) == ["auth.registration", "secret_file"]
     secret = sandbox.directory / "elsewhere"
     secret.touch(0o600)

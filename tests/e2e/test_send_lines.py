@@ -24,30 +24,41 @@ def write_lines(directory, messages):
 
 def fail_first_line(node, result):
     """Returns the URL of a proxy that keeps the first message from the broker, and reports `result` for it."""
+
     def hook(path, body, forward):
         messages = body.get("messages", [])
         if not messages or messages[0]["body"] != "first" or any("priority" in it for it in messages):
             return forward()
 
-        rest = api(node)("POST", path.removeprefix("/v1/"), {"messages": messages[1:]})["results"] if messages[1:] else []
-        return types.SimpleNamespace(status=201, body=json.dumps({"results": [{"index": 0} | result, *rest], "failed_count": 1}).encode())
+        rest = (
+            api(node)("POST", path.removeprefix("/v1/"), {"messages": messages[1:]})["results"] if messages[1:] else []
+        )
+        return types.SimpleNamespace(
+            status=201, body=json.dumps({"results": [{"index": 0} | result, *rest], "failed_count": 1}).encode()
+        )
+
     return Interceptor(node, hook).url
 
 
-@pytest.mark.parametrize(("command", "ordering", "result", "is_stopped"), [
-    ("send", "group", FULL, True),
-    ("send", "group", UNKNOWN, True),
-    ("publish", "best_effort", FULL, True),
-    ("send", "group", MISMATCH, False),
-    ("send", "fair", FULL, False),
-])
+@pytest.mark.parametrize(
+    ("command", "ordering", "result", "is_stopped"),
+    [
+        ("send", "group", FULL, True),
+        ("send", "group", UNKNOWN, True),
+        ("publish", "best_effort", FULL, True),
+        ("send", "group", MISMATCH, False),
+        ("send", "fair", FULL, False),
+    ],
+)
 def test_failed_line_stops_only_its_ordered_group(node, client, tmp_path, command, ordering, result, is_stopped):
     call = api(node)
     source = "queues/target" if command == "send" else "topics/target/subscriptions/s"
     call("PUT", "topics/target", {})
     call("PUT", source, {"ordering": ordering})
     others = [{"body": str(number), "group_id": "b"} for number in range(LINE_COUNT)]
-    file = write_lines(tmp_path, [{"body": "first", "group_id": "a"}, *others, {"body": "last", "group_id": "a"}, {"body": "alone"}])
+    file = write_lines(
+        tmp_path, [{"body": "first", "group_id": "a"}, *others, {"body": "last", "group_id": "a"}, {"body": "alone"}]
+    )
 
     output = run(node, command, "target", "--json-lines", "--file", file, url=fail_first_line(node, result), code=1)
 
@@ -60,8 +71,15 @@ def test_failed_line_stops_only_its_ordered_group(node, client, tmp_path, comman
 def test_group_stays_stopped_while_a_batch_is_bisected(node, client, tmp_path):
     call = api(node)
     call("PUT", "queues/q", {"ordering": "group"})
-    file = write_lines(tmp_path, [{"body": "first", "group_id": "a"}, {"body": "invalid", "priority": 99},
-                                  {"body": "last", "group_id": "a"}, {"body": "other", "group_id": "b"}])
+    file = write_lines(
+        tmp_path,
+        [
+            {"body": "first", "group_id": "a"},
+            {"body": "invalid", "priority": 99},
+            {"body": "last", "group_id": "a"},
+            {"body": "other", "group_id": "b"},
+        ],
+    )
 
     run(node, "send", "q", "--json-lines", "--file", file, url=fail_first_line(node, FULL), code=1)
 

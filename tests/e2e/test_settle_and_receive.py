@@ -19,13 +19,21 @@ def call(node, status, method, path, body=None, key=None):
 def fill(node, queue, bodies, **settings):
     """Creates a queue whose messages are delivered one after the other, and returns its path."""
     call(node, 201, "PUT", f"queues/{queue}", {"lease_seconds": 600, "ordering": "group"} | settings)
-    call(node, 201, "POST", f"queues/{queue}/messages", {"messages": [{"body": body, "group_id": "g"} for body in bodies]})
+    call(
+        node,
+        201,
+        "POST",
+        f"queues/{queue}/messages",
+        {"messages": [{"body": body, "group_id": "g"} for body in bodies]},
+    )
     return f"queues/{queue}"
 
 
 def receive(node, source, settlements=None, key=None, **request):
     """Returns the statuses of the settlements, and the messages."""
-    response = call(node, 200, "POST", f"{source}/leases", request | ({"settlements": settlements} if settlements else {}), key)
+    response = call(
+        node, 200, "POST", f"{source}/leases", request | ({"settlements": settlements} if settlements else {}), key
+    )
     assert ("settlements" in response) == bool(settlements)
     return [result["status"] for result in response.get("settlements", {}).get("results", [])], response["messages"]
 
@@ -35,16 +43,23 @@ def test_a_repeated_request_returns_the_same_results_and_the_same_message(nodes)
     queue = fill(nodes[0], "repeated", "abcde")
     _, [held] = receive(nodes[0], queue, key="first")
     for index, expected in enumerate("bcde"):
-        attempts = [receive(node, queue, {"ack": [held["receipt"]]}, key=expected) for node in (nodes[index], nodes[index - 1])]
-        assert [(statuses, [it["body"] for it in messages]) for statuses, messages in attempts] == [(["done"], [expected])] * 2
+        attempts = [
+            receive(node, queue, {"ack": [held["receipt"]]}, key=expected) for node in (nodes[index], nodes[index - 1])
+        ]
+        assert [(statuses, [it["body"] for it in messages]) for statuses, messages in attempts] == [
+            (["done"], [expected])
+        ] * 2
         held = attempts[0][1][0]
 
 
 def test_each_settlement_has_its_own_result(nodes):
     queue = fill(nodes[0], "mixed", "abcd")
     _, [a, b, c, d] = receive(nodes[1], queue, key="all", max_messages=4, max_per_group=4)
-    settlements = {"ack": [a["receipt"], "nonsense", 7], "extend": [{"receipt": b["receipt"], "lease_seconds": 900}],
-                   "release": [{"receipt": c["receipt"], "outcome": "poison", "reason": "\ud800"}]}
+    settlements = {
+        "ack": [a["receipt"], "nonsense", 7],
+        "extend": [{"receipt": b["receipt"], "lease_seconds": 900}],
+        "release": [{"receipt": c["receipt"], "outcome": "poison", "reason": "\ud800"}],
+    }
     response = call(nodes[2], 200, "POST", f"{queue}/leases", {"settlements": settlements})
     results = response["settlements"]["results"]
     assert [it["status"] for it in results] == ["done", "invalid", "invalid", "done", "done"]
@@ -81,15 +96,25 @@ def test_a_subscription_takes_settlements(nodes):
     assert (statuses, {first["body"], second["body"]}) == (["done"], {"a", "b"})
 
 
-@pytest.mark.parametrize("field, request_body, key", [
-    ("wait_seconds", {"wait_seconds": 1}, None),
-    ("header.Idempotency-Key", {"auto_ack": True}, "key"),
-    ("settlements.ack", {"settlements": {}}, None),
-    ("settlements.extend[0].lease_seconds", {"settlements": {"extend": [{"receipt": "r", "lease_seconds": -1}]}}, None),
-], ids=["wait", "auto_ack", "empty", "item"])
+@pytest.mark.parametrize(
+    "field, request_body, key",
+    [
+        ("wait_seconds", {"wait_seconds": 1}, None),
+        ("header.Idempotency-Key", {"auto_ack": True}, "key"),
+        ("settlements.ack", {"settlements": {}}, None),
+        (
+            "settlements.extend[0].lease_seconds",
+            {"settlements": {"extend": [{"receipt": "r", "lease_seconds": -1}]}},
+            None,
+        ),
+    ],
+    ids=["wait", "auto_ack", "empty", "item"],
+)
 def test_an_invalid_request_names_the_field_and_settles_nothing(nodes, request, field, request_body, key):
     queue = fill(nodes[0], f"invalid-{request.node.callspec.id}", "a")
     _, [held] = receive(nodes[0], queue, key="first")
-    problem = call(nodes[1], 422, "POST", f"{queue}/leases", {"settlements": {"ack": [held["receipt"]]}} | request_body, key)
+    problem = call(
+        nodes[1], 422, "POST", f"{queue}/leases", {"settlements": {"ack": [held["receipt"]]}} | request_body, key
+    )
     assert [error["field"] for error in problem["errors"]] == [field]
     assert [it["id"] for it in receive(nodes[0], queue, key="first")[1]] == [held["id"]]

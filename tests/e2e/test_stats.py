@@ -25,8 +25,11 @@ EXPECTED = {
     "queues/linked": ({"ready": 1}, True),
     "topics/news/subscriptions/all": ({"retrying": 1}, True),
 }
-SETTINGS = {"queues/blocked": {"ordering": "group"}, "queues/payments": {"dead_letter_queue": "dlq"},
-            "queues/refunds": {"dead_letter_queue": "dlq"}}
+SETTINGS = {
+    "queues/blocked": {"ordering": "group"},
+    "queues/payments": {"dead_letter_queue": "dlq"},
+    "queues/refunds": {"dead_letter_queue": "dlq"},
+}
 FAILED, POISON = {"outcome": "failed", "delay_seconds": 3600}, {"outcome": "poison"}
 
 wait_for = functools.partial(wait_for_value, timeout=60, interval=0.5)
@@ -66,7 +69,11 @@ def reports(node, client):
         yield path, "list", rows[name_of(path)]
         yield path, "history", (history(client, path) or [{}])[-1]
         exported = {state: metrics.get(f'tertulia_queue_messages{{{label},state="{state}"}}') for state in STATES}
-        yield path, "metrics", exported | {"oldest_age_seconds": metrics.get(f"tertulia_queue_oldest_age_seconds{{{label}}}")}
+        yield (
+            path,
+            "metrics",
+            exported | {"oldest_age_seconds": metrics.get(f"tertulia_queue_oldest_age_seconds{{{label}}}")},
+        )
 
 
 def disagreements(node, client, sent):
@@ -97,11 +104,21 @@ def populate(client):
     linked = due_after, time.time() + 5
     for _ in range(42):
         send(client, "queues/backlog", 100)
+
     def oldest():
         return client.expect(200, "GET", "/v1/queues/backlog")["stats"]["oldest_age_seconds"]
+
     wait_until("the first messages are clearly older than the rest", lambda: oldest() >= 4)
     before = time.time()
-    for name, count in (("backlog", 3), ("ready", 2), ("leased", 1), ("retrying", 1), ("dead", 1), ("payments", 1), ("refunds", 1)):
+    for name, count in (
+        ("backlog", 3),
+        ("ready", 2),
+        ("leased", 1),
+        ("retrying", 1),
+        ("dead", 1),
+        ("payments", 1),
+        ("refunds", 1),
+    ):
         send(client, f"queues/{name}", count)
     send(client, "queues/payments", dedup_id="keyed")
     send(client, "queues/delayed", delay_seconds=3600)
@@ -125,7 +142,11 @@ def test_all_reports_agree_on_every_node_and_after_a_restart(cluster):
     clients = [node.client("alice", timeout=60, retry_interval=1) for node in cluster.nodes]
     client = clients[0]
     # Failures are counted from a node's first report onward.
-    wait_until("every node has reported", lambda: len(client.expect(200, "GET", "/v1/stats/history")["samples"]) >= 2, timeout=60)
+    wait_until(
+        "every node has reported",
+        lambda: len(client.expect(200, "GET", "/v1/stats/history")["samples"]) >= 2,
+        timeout=60,
+    )
     sent = populate(client)
     for node, each in zip(cluster.nodes, clients):
         wait_for("wrong reports", lambda: disagreements(node, each, sent), [])
@@ -135,9 +156,16 @@ def test_all_reports_agree_on_every_node_and_after_a_restart(cluster):
             items = client.expect(200, "GET", f"/v1/{path}/messages?state={state}")["items"]
             assert [it["state"] for it in items] == [state] * counts.get(state, 0), path
     rows = listed(client)
-    for name, field, count in (("blocked", "blocked", 2), ("ready", "blocked", 0), ("payments", "in_dead_letter_queue", 2),
-                               ("refunds", "in_dead_letter_queue", 1), ("dead", "in_dead_letter_queue", None)):
-        assert [client.expect(200, "GET", f"/v1/queues/{name}")["stats"].get(field), rows[name].get(field)] == [count] * 2
+    for name, field, count in (
+        ("blocked", "blocked", 2),
+        ("ready", "blocked", 0),
+        ("payments", "in_dead_letter_queue", 2),
+        ("refunds", "in_dead_letter_queue", 1),
+        ("dead", "in_dead_letter_queue", None),
+    ):
+        assert [client.expect(200, "GET", f"/v1/queues/{name}")["stats"].get(field), rows[name].get(field)] == [
+            count
+        ] * 2
     # Three replicas see each failure, and it is counted once.
     assert round(sum(it["failures_per_second"] * 10 for it in history(client, "queues/payments"))) == 2
     assert max(node.metrics("alice")['tertulia_queue_failures_total{queue="payments"}'] for node in cluster.nodes) == 2

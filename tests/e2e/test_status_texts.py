@@ -20,14 +20,22 @@ def test_timeout_on_a_single_node_does_not_blame_a_quorum(sandbox):
     client.expect(201, "PUT", "/v1/queues/q", {})
     client.expect(201, "POST", "/v1/queues/q/messages", batch)
     faults.inject(node, "hung_sync")
-    requests = [("POST", "/v1/queues/q/messages", batch), ("POST", "/v1/queues/q/leases", {}), ("PUT", "/v1/queues/new", {}),
-                ("GET", "/v1/queues/q/messages")]
+    requests = [
+        ("POST", "/v1/queues/q/messages", batch),
+        ("POST", "/v1/queues/q/leases", {}),
+        ("PUT", "/v1/queues/new", {}),
+        ("GET", "/v1/queues/q/messages"),
+    ]
     with ThreadPoolExecutor(len(requests) + 1) as pool:
         pending = [pool.submit(node.client("alice", timeout=60).request, *request) for request in requests]
         pending.append(pool.submit(signed.json, "SendMessage", {"QueueUrl": "q", "MessageBody": "a"}))
     responses = [it.result() for it in pending] + [client.request("GET", "/readyz")]
     assert responses[0].code == "not-enough-replicas"
-    texts = [it.body.decode() for it in responses] + client.expect(200, "GET", "/v1/cluster")["problems"] + node.log().splitlines()
+    texts = (
+        [it.body.decode() for it in responses]
+        + client.expect(200, "GET", "/v1/cluster")["problems"]
+        + node.log().splitlines()
+    )
     assert [text for text in texts if BLAMES_OTHER_NODES.search(text)] == []
 
 
@@ -42,6 +50,7 @@ def test_drained_node_is_not_told_to_join(sandbox):
     def status_after_drain():
         status = admin.expect(200, "GET", "/v1/cluster")
         return any(it["role"] == "non_member" for it in status["members"]) and status
+
     status = wait_until("the drain completes", status_after_drain)
     for text in " ".join(status["problems"]), drained.client().request("GET", "/readyz").json["detail"]:
         assert "has left the cluster" in text and "join" not in text, text

@@ -42,7 +42,9 @@ class Worker:
             self.socket.sendall(http2.frame(http2.HEADERS, http2.END_HEADERS | http2.END_STREAM, 1, block))
             return
         self.socket = node.connect()
-        self.socket.sendall(streams.request_head(queue.path + "/stream" if transport == "http1" else streams.WEBSOCKET, credentials))
+        self.socket.sendall(
+            streams.request_head(queue.path + "/stream" if transport == "http1" else streams.WEBSOCKET, credentials)
+        )
         self.head = self.read_until(rb"(?s).*?\r\n\r\n")[0].decode()
         if transport == "websocket":
             self.send_frame(op="subscribe", ref=1, queue=queue.name, credit=10)
@@ -55,7 +57,7 @@ class Worker:
             chunk = self.socket.recv(1 << 16)
             assert chunk, f"the connection was closed after {self.received[-200:]}"
             self.received += chunk
-        self.received = self.received[match.end():]
+        self.received = self.received[match.end() :]
         return match
 
     def next(self):

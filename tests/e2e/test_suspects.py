@@ -24,7 +24,9 @@ class Queue:
     def __init__(self, node, name, **settings):
         self.client = node.client("alice", timeout=60, retry_interval=0.2)
         self.path = f"/v1/queues/{name}"
-        self.client.expect(range(200, 202), "PUT", self.path, {"lease_seconds": 600, "backoff_max_seconds": 0} | settings)
+        self.client.expect(
+            range(200, 202), "PUT", self.path, {"lease_seconds": 600, "backoff_max_seconds": 0} | settings
+        )
 
     def send(self, *bodies, **fields):
         messages = [{"body": body, "dedup_id": body} | fields for body in bodies]
@@ -51,7 +53,6 @@ class Queue:
         return marks
 
 
-
 EXPIRE = {"lease_seconds": 0}
 REQUEUE = {"outcome": "requeue"}
 POSTPONE = {"outcome": "requeue", "delay_seconds": 0}
@@ -63,7 +64,11 @@ SCENARIOS = {
     "only-failed": (3, [FAIL, FAIL], [False, False]),
     "last-delivery": (3, [FAIL, EXPIRE, POSTPONE], [False, True, False]),
     "unlimited": (0, [EXPIRE, EXPIRE], [False, True]),
-    "deploys": (1, [HAND_BACK, HAND_BACK, HAND_BACK | {"lease_seconds": 1}, HAND_BACK | {"lease_seconds": 1}], [False] * 4),
+    "deploys": (
+        1,
+        [HAND_BACK, HAND_BACK, HAND_BACK | {"lease_seconds": 1}, HAND_BACK | {"lease_seconds": 1}],
+        [False] * 4,
+    ),
 }
 
 
@@ -90,7 +95,9 @@ def test_a_message_that_is_handed_back_keeps_its_place_and_cannot_be_extended(no
     assert (again["body"], again["failure_count"]) == ("first", 0)
 
 
-@pytest.mark.parametrize("ordering, group, expected", [("group", "a", True), ("group", None, None), ("fair", "a", None)])
+@pytest.mark.parametrize(
+    "ordering, group, expected", [("group", "a", True), ("group", None, None), ("fair", "a", None)]
+)
 def test_a_message_says_whether_its_group_is_ordered(nodes, ordering, group, expected):
     queue = Queue(nodes[2], f"{ordering}-{group}", ordering=ordering)
     queue.send("job", group_id=group)
@@ -121,5 +128,8 @@ def test_polls_that_were_abandoned_on_a_frozen_node_lease_nothing(nodes):
 
     frozen.wait_until_ready()
     for queue in queues:
-        wait_until("the woken node knows the queue's message", lambda: frozen.admin.request("GET", f"{queue.path}/messages").status == 200)
+        wait_until(
+            "the woken node knows the queue's message",
+            lambda: frozen.admin.request("GET", f"{queue.path}/messages").status == 200,
+        )
         assert queue.receive()["failure_count"] == 0

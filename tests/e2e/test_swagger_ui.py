@@ -45,6 +45,7 @@ def screenshot(pytestconfig):
     def save(swagger, name):
         if directory := pytestconfig.option.screenshots:
             swagger.page.screenshot(path=directory / f"{name}.png", animations="disabled")
+
     return save
 
 
@@ -117,8 +118,12 @@ def test_filter_folded_parts_and_raw_messages(profile, client, screenshot):
     swagger = profile.open_swagger()
     swagger.authorize("basic", username="alice", password=PASSWORD)
 
-    for text, found in (("ACK_message", ["ack_message"]), ("Send a RAW", ["send_raw_message"]), ("no such thing", []),
-                        ("/raw-messages", ["send_raw_message", "publish_raw_message"])):
+    for text, found in (
+        ("ACK_message", ["ack_message"]),
+        ("Send a RAW", ["send_raw_message"]),
+        ("no such thing", []),
+        ("/raw-messages", ["send_raw_message", "publish_raw_message"]),
+    ):
         swagger.filter.fill(text)
         expect(swagger.listed_operations()).to_have_text(found)
 
@@ -190,9 +195,14 @@ def test_legacy_routes(profile, node, screenshot):
 def prepare_examples(client):
     """Creates what the examples refer to, so that a missing object does not hide an invalid value."""
     schedule = {"cron": "0 3 * * *", "time_zone": "Europe/Madrid", "message": {"body": "report"}}
-    for path, body in (("queues/orders", {}), ("queues/parked", {}), ("topics/news", {}),
-                       ("topics/news/subscriptions/sports", {"filter": {"routing_key": "sports.#"}}),
-                       ("queues/orders/schedules/nightly", schedule), ("topics/news/schedules/nightly", schedule)):
+    for path, body in (
+        ("queues/orders", {}),
+        ("queues/parked", {}),
+        ("topics/news", {}),
+        ("topics/news/subscriptions/sports", {"filter": {"routing_key": "sports.#"}}),
+        ("queues/orders/schedules/nightly", schedule),
+        ("topics/news/schedules/nightly", schedule),
+    ):
         client.expect(range(200, 202), "PUT", f"/v1/{path}", body)
 
     for target in ("queues/orders", "topics/news"):

@@ -19,7 +19,12 @@ def test_cluster_bootstraps_and_grows_although_every_task_panics(sandbox):
     cluster.start()
     joiner.spawn().wait_until_ready(timeout=120)
     credentials = {"username": "root", "password": PASSWORD}
-    wait_until("the administrator exists", lambda: first.client().request("POST", "/v1/sessions", credentials).status == 201, 60, 2)
+    wait_until(
+        "the administrator exists",
+        lambda: first.client().request("POST", "/v1/sessions", credentials).status == 201,
+        60,
+        2,
+    )
     first.tokens["root"] = first.log_in("root", retry_interval=0.1)
     admin = first.client("root", retry_interval=0.1)
 

@@ -24,7 +24,9 @@ pytestmark = pytest.mark.timeout(900)
 
 TEST_LEVEL = "99.0"
 OLD_LEVEL, NEW_LEVEL = os.environ.get("E2E_UPGRADE_LEVELS", f"0.4 {TEST_LEVEL}").split()
-TOO_OLD = f"has format level {NEW_LEVEL}, but this binary supports at most {OLD_LEVEL}; install Tertulia {NEW_LEVEL} or later"
+TOO_OLD = (
+    f"has format level {NEW_LEVEL}, but this binary supports at most {OLD_LEVEL}; install Tertulia {NEW_LEVEL} or later"
+)
 # Consumers drain the first queue all the time. The second keeps the messages of every phase until the end.
 QUEUES = LIVE, BACKLOG = "/v1/queues/live", "/v1/queues/backlog"
 
@@ -41,15 +43,23 @@ def install(node, binary):
 
 
 def tertulia(node, *args):
-    env = {"TERTULIA_ENDPOINT": node.url, "TERTULIA_CA": node.ca_file, "TERTULIA_TOKEN": node.tokens["alice"],
-           "HOME": node.sandbox.directory}
+    env = {
+        "TERTULIA_ENDPOINT": node.url,
+        "TERTULIA_CA": node.ca_file,
+        "TERTULIA_TOKEN": node.tokens["alice"],
+        "HOME": node.sandbox.directory,
+    }
     result = subprocess.run([node.binary, *args], env=env, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
     return result.stdout + result.stderr
 
 
 def wait_for_status(node, text):
-    wait_until(lambda: f"`{text}` is in: {tertulia(node, 'cluster', 'status')}",
-               lambda: text in tertulia(node, "cluster", "status"), TIMEOUT_SECONDS, 0.25)
+    wait_until(
+        lambda: f"`{text}` is in: {tertulia(node, 'cluster', 'status')}",
+        lambda: text in tertulia(node, "cluster", "status"),
+        TIMEOUT_SECONDS,
+        0.25,
+    )
 
 
 def expect_too_old(node, subject, *args):
@@ -65,7 +75,11 @@ class Load:
 
     def __init__(self, nodes):
         self.sent, self.received, self.failures = set(), set(), []
-        self._numbers, self._pool, self._workers = itertools.count(), concurrent.futures.ThreadPoolExecutor(len(nodes)), {}
+        self._numbers, self._pool, self._workers = (
+            itertools.count(),
+            concurrent.futures.ThreadPoolExecutor(len(nodes)),
+            {},
+        )
         for node in nodes:
             self.add(node)
 
@@ -98,7 +112,9 @@ class Load:
         self.consume(client, LIVE)
 
     def consume(self, client, queue):
-        if messages := client.expect(200, "POST", f"{queue}/leases", {"max_messages": 100, "lease_seconds": 15})["messages"]:
+        if messages := client.expect(200, "POST", f"{queue}/leases", {"max_messages": 100, "lease_seconds": 15})[
+            "messages"
+        ]:
             self.received.update(it["body"] for it in messages)
             result = client.expect(200, "POST", f"{queue}/settlements", {"ack": [it["receipt"] for it in messages]})
             assert not result["failed_count"], result
@@ -159,6 +175,7 @@ def test_rolling_upgrade_and_rollback_under_load(sandbox, old, new):
         for queue in QUEUES:
             load.consume(admin, queue)
         return load.sent <= load.received
+
     wait_until(lambda: f"{sorted(load.sent - load.received)[:10]} are delivered", has_received_all, TIMEOUT_SECONDS)
     assert not any(member["corrupt"] for member in get(first, "/v1/cluster")["members"])
 
@@ -194,6 +211,7 @@ def test_paged_backlogs_can_be_changed_during_a_rollback(sandbox, old, new):
             action(backlog)
         if is_paged:
             node.wait_for_metric("tertulia_index_page_writes_total", 1)
+
     run_with(new, lambda backlog: backlog.add(20), is_paged=True)
     run_with(old, TrackedBacklog.replace_some, is_paged=False)
     run_with(new, TrackedBacklog.verify, is_paged=True)
@@ -220,7 +238,9 @@ def test_new_cluster_starts_at_the_highest_common_level(sandbox, old, new, has_o
     for node, binary in zip(cluster.nodes, [new, new, old if has_old_member else new]):
         install(node, binary)
     cluster.start().nodes[0].register("alice", retry_interval=0.1)
-    assert {get(node, "/v1/cluster")["format_level"] for node in cluster.nodes} == {OLD_LEVEL if has_old_member else NEW_LEVEL}
+    assert {get(node, "/v1/cluster")["format_level"] for node in cluster.nodes} == {
+        OLD_LEVEL if has_old_member else NEW_LEVEL
+    }
 
 
 def test_old_binary_cannot_join(sandbox, old, new):

@@ -21,8 +21,22 @@ pytestmark = pytest.mark.root
 CLONE_NEWNET = 0x40000000
 PUBLIC, MACHINE, MEMBER, ALLOWED = "93.184.216.34", "93.184.215.1", "93.184.214.1", "10.20.0.7"
 NAME = "hooks.example.com"
-INTERNAL = ["127.0.0.1", "10.20.1.7", "172.16.0.1", "192.168.1.1", "169.254.169.254", "100.64.0.1", "0.0.0.0", MACHINE, MEMBER,
-            "::1", "fd00::1", "::ffff:10.0.0.1", "64:ff9b::10.0.0.1", "2002:a00:1::"]
+INTERNAL = [
+    "127.0.0.1",
+    "10.20.1.7",
+    "172.16.0.1",
+    "192.168.1.1",
+    "169.254.169.254",
+    "100.64.0.1",
+    "0.0.0.0",
+    MACHINE,
+    MEMBER,
+    "::1",
+    "fd00::1",
+    "::ffff:10.0.0.1",
+    "64:ff9b::10.0.0.1",
+    "2002:a00:1::",
+]
 REJECTED = "has an address that is not public"
 PUSH = "/v1/queues/orders/push"
 
@@ -35,7 +49,11 @@ def network_namespace():
         assert libc.unshare(CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
         try:
             # With a fixed source address, a node does not take every destination for an address of its own machine.
-            commands = ["link set lo up", f"address add {MACHINE}/32 dev lo", f"route add local 0.0.0.0/0 dev lo src {MACHINE}"]
+            commands = [
+                "link set lo up",
+                f"address add {MACHINE}/32 dev lo",
+                f"route add local 0.0.0.0/0 dev lo src {MACHINE}",
+            ]
             for command in commands + ["-6 route add local ::/0 dev lo"] * socket.has_dualstack_ipv6():
                 subprocess.run(["ip", *command.split()], check=True)
             yield
@@ -46,20 +64,25 @@ def network_namespace():
 @pytest.fixture(scope="module")
 def network(open_sandbox):
     with network_namespace(), open_sandbox() as sandbox:
-        endpoint = Endpoint(sandbox, "::" if socket.has_dualstack_ipv6() else "0.0.0.0", f"DNS:{NAME},IP:{PUBLIC},IP:{ALLOWED}")
+        endpoint = Endpoint(
+            sandbox, "::" if socket.has_dualstack_ipv6() else "0.0.0.0", f"DNS:{NAME},IP:{PUBLIC},IP:{ALLOWED}"
+        )
         # Each request then needs a new DNS lookup.
         endpoint.closes_connections = True
         hosts = sandbox.directory / "hosts"
 
         def resolve_to(*addresses):
             hosts.write_text("".join(f"{it} {NAME}\n" for it in addresses) + "127.0.0.1 localhost\n")
+
         resolve_to(PUBLIC)
         node = sandbox.node(**endpoint.settings | {"WEBHOOKS__ALLOW": "10.20.0.0/24"})
         node.settings["CLUSTER__LISTEN"] = f"0.0.0.0:{node.peer_port}"
         node.settings["CLUSTER__ADVERTISE"] = f"{MEMBER}:{node.peer_port}"
         # A connection to this proxy would be recorded too.
         proxy = f"http://10.0.0.8:{endpoint.port}"
-        node.extra_env = {case(f"{it}_proxy"): proxy for it in ("http", "https", "all") for case in (str.lower, str.upper)}
+        node.extra_env = {
+            case(f"{it}_proxy"): proxy for it in ("http", "https", "all") for case in (str.lower, str.upper)
+        }
         node.start(wrapper=["unshare", "--mount", "sh", "-c", f'mount --bind {hosts} /etc/hosts && exec "$@"', "-"])
         client = node.register("alice")
         client.expect(201, "PUT", "/v1/queues/orders", {"backoff_min_seconds": 600, "backoff_max_seconds": 600})
@@ -85,13 +108,17 @@ def rejection(network, path, host=NAME):
 
 
 def send(network):
-    return network.client.expect(201, "POST", "/v1/queues/orders/messages", {"messages": [{"body": "a"}]})["results"][0]["id"]
+    return network.client.expect(201, "POST", "/v1/queues/orders/messages", {"messages": [{"body": "a"}]})["results"][
+        0
+    ]["id"]
 
 
 def failure_reason(network):
     """Sends a message, and returns the reason why its delivery fails."""
     path = f"/v1/queues/orders/messages/{send(network)}"
-    return wait_until("the delivery fails", lambda: network.client.expect(200, "GET", path).get("last_error"), TIMEOUT_SECONDS)["reason"]
+    return wait_until(
+        "the delivery fails", lambda: network.client.expect(200, "GET", path).get("last_error"), TIMEOUT_SECONDS
+    )["reason"]
 
 
 def test_public_and_allowed_addresses_are_called_without_a_proxy(network):
@@ -104,13 +131,26 @@ def test_public_and_allowed_addresses_are_called_without_a_proxy(network):
 
 def test_certificate_must_match_the_host(network):
     # The error does not reveal the names in the certificate.
-    assert rejection(network, "/", "93.184.216.35") == "cannot connect to the endpoint: its certificate is for another host"
+    assert (
+        rejection(network, "/", "93.184.216.35")
+        == "cannot connect to the endpoint: its certificate is for another host"
+    )
 
 
 @pytest.mark.gate
 def test_internal_address_in_the_url_opens_no_connection(network):
     literals = [f"[{it}]" if ":" in it else it for it in INTERNAL]
-    for host in [*literals, "localhost", "2130706433", "0x7f000001", "0177.0.0.1", "127.1", "0", "[::]", "[::ffff:a9fe:a9fe]"]:
+    for host in [
+        *literals,
+        "localhost",
+        "2130706433",
+        "0x7f000001",
+        "0177.0.0.1",
+        "127.1",
+        "0",
+        "[::]",
+        "[::ffff:a9fe:a9fe]",
+    ]:
         assert REJECTED in rejection(network, "/", host), host
     assert network.endpoint.connections == []
 

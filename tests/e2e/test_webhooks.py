@@ -55,7 +55,9 @@ class Webhook:
         endpoint.responders[self.path] = respond
         # A request that is retried after a 503 may find the webhook, and then does not return a generated secret.
         self.secret = new_webhook_secret()
-        (client or connect(self.node)).expect(range(200, 202), "PUT", f"/v1/{source}/push", self.config | {"secret": self.secret})
+        (client or connect(self.node)).expect(
+            range(200, 202), "PUT", f"/v1/{source}/push", self.config | {"secret": self.secret}
+        )
 
     def wait_for(self, count):
         """Waits for `count` deliveries, verifies all of them and returns their messages."""
@@ -72,6 +74,7 @@ class Webhook:
             items[:] = call(self.node, 200, "GET", f"{self.source}/messages")["items"]
             items.extend(call(self.node, 200, "GET", f"{self.source}/messages?state=dead")["items"])
             return sorted({it["id"]: it["state"] for it in items}.values())
+
         wait_for_value(f"the messages of {self.source}", read, sorted(states), timeout=TIMEOUT_SECONDS, interval=0.1)
         return items
 
@@ -79,8 +82,15 @@ class Webhook:
         def read(node):
             view = call(node, 200, "GET", f"{self.source}/push")
             return view["last_outcome"], view.get("last_outcome_detail")
+
         for node in nodes:
-            wait_for_value(f"the outcome on {node.name}", lambda: read(node), (outcome, detail), timeout=TIMEOUT_SECONDS, interval=0.1)
+            wait_for_value(
+                f"the outcome on {node.name}",
+                lambda: read(node),
+                (outcome, detail),
+                timeout=TIMEOUT_SECONDS,
+                interval=0.1,
+            )
 
     def wait_for_status(self, status):
         wait_for_value("the status", lambda: call(self.node, 200, "GET", f"{self.source}/push")["status"], status)
@@ -97,13 +107,20 @@ def test_messages_are_pushed_signed_and_acknowledged(nodes, endpoint, kind):
     send(nodes[1], source, "later")
     messages = {it["body"]: it for it in (verify(it, secret) for it in endpoint.wait_for(path, 2))}
     assert messages.keys() == {"waiting ñ", "later"}
-    assert messages["waiting ñ"].items() >= {"attributes": {"table": "4"}, "sender": "alice", "receive_count": 1}.items()
+    assert (
+        messages["waiting ñ"].items() >= {"attributes": {"table": "4"}, "sender": "alice", "receive_count": 1}.items()
+    )
     first, second = endpoint.received(path)
-    assert first.headers["webhook-id"] != second.headers["webhook-id"] and first.headers["content-type"] == "application/json"
+    assert (
+        first.headers["webhook-id"] != second.headers["webhook-id"]
+        and first.headers["content-type"] == "application/json"
+    )
     with pytest.raises(standardwebhooks.WebhookVerificationError):
         verify(first, new_webhook_secret())
     wait_for_value("the messages", lambda: call(nodes[2], 200, "GET", f"{source}/messages")["items"], [])
-    wait_for_value("the nodes that run it", lambda: sum(it.metrics("alice").get("tertulia_webhooks", 0) for it in nodes), 1)
+    wait_for_value(
+        "the nodes that run it", lambda: sum(it.metrics("alice").get("tertulia_webhooks", 0) for it in nodes), 1
+    )
 
     # An unchanged URL is not challenged again, and the secret is kept but not shown.
     view = call(nodes[1], 200, "PUT", push, {"url": url, "max_in_flight": 3})
@@ -159,20 +176,40 @@ def test_failures_are_retried_and_dead_lettered_with_their_reason(nodes, endpoin
     statuses = ["410", "429", "500", "503"]
     send(nodes[0], source, *statuses)
     dead = []
-    wait_until("all are dead-lettered", lambda: dead.extend(receive(nodes[1], target, 10, wait_seconds=5)) or len(dead) == 4,
-               TIMEOUT_SECONDS)
+    wait_until(
+        "all are dead-lettered",
+        lambda: dead.extend(receive(nodes[1], target, 10, wait_seconds=5)) or len(dead) == 4,
+        TIMEOUT_SECONDS,
+    )
     assert {it["body"]: it["dead_letter"]["detail"] for it in dead} == {
-        it: f"the endpoint responded with status {it}" for it in statuses}
-    assert sorted((it["body"], it["failure_count"]) for it in hook.wait_for(8)) == [(it, n) for it in statuses for n in (0, 1)]
+        it: f"the endpoint responded with status {it}" for it in statuses
+    }
+    assert sorted((it["body"], it["failure_count"]) for it in hook.wait_for(8)) == [
+        (it, n) for it in statuses for n in (0, 1)
+    ]
     assert len({it.headers["webhook-id"] for it in hook.requests()}) == 4
     assert sum(it.metrics("alice")['tertulia_webhook_deliveries_total{outcome="failed"}'] for it in nodes) >= 8
 
 
 def test_timeout_and_redirect_are_failures(nodes, endpoint):
     done, settings = threading.Event(), {"backoff_min_seconds": 600, "backoff_max_seconds": 600}
-    slow = Webhook(nodes, endpoint, create(nodes, "queues", "slow", **settings), lambda _: done.wait(300) and 200, timeout_seconds=1)
-    moved = Webhook(nodes, endpoint, create(nodes, "queues", "moved", **settings), lambda _: (307, {"location": endpoint.url("/target")}))
-    for hook, reason in [(slow, "did not respond within 1 s"), (moved, "responded with status 307 (redirects are not followed)")]:
+    slow = Webhook(
+        nodes,
+        endpoint,
+        create(nodes, "queues", "slow", **settings),
+        lambda _: done.wait(300) and 200,
+        timeout_seconds=1,
+    )
+    moved = Webhook(
+        nodes,
+        endpoint,
+        create(nodes, "queues", "moved", **settings),
+        lambda _: (307, {"location": endpoint.url("/target")}),
+    )
+    for hook, reason in [
+        (slow, "did not respond within 1 s"),
+        (moved, "responded with status 307 (redirects are not followed)"),
+    ]:
         send(nodes[0], hook.source, "a")
         assert hook.wait_for_states("retrying")[0]["last_error"]["reason"] == f"the endpoint {reason}"
     done.set()
@@ -181,20 +218,26 @@ def test_timeout_and_redirect_are_failures(nodes, endpoint):
 
 def test_invalid_settings_name_their_field(nodes, endpoint, module_sandbox):
     push, untrusted = create(nodes, "queues", "invalid") + "/push", Endpoint(module_sandbox)
-    endpoint.challenge_responses |= {"/wrong": (200, {}, b"private response"), "/missing": (404, {}, b"private response")}
+    endpoint.challenge_responses |= {
+        "/wrong": (200, {}, b"private response"),
+        "/missing": (404, {}, b"private response"),
+    }
     path = f"/{URL_TOKEN}"
-    cases = [("url", url, text) for url, text in [
-        (endpoint.url(path).replace("https", "http"), "must start with https://"),
-        (endpoint.url(path, "user:password@127.0.0.1"), "must not contain credentials"),
-        (endpoint.url(f"{path}#part"), "or a fragment"),
-        (f"not a URL {path}", "is not a valid URL"),
-        (f"https://127.0.0.1:65536{path}", "is not a valid URL"),
-        (f"https://127.0.0.1:1{path}", "cannot connect"),
-        (endpoint.url(path, "127.0.0.2"), "webhooks.allow"),
-        (untrusted.url(path), "certificate"),
-        (endpoint.url("/wrong"), "status 200, and did not echo the challenge"),
-        (endpoint.url("/missing"), "status 404, and did not echo the challenge"),
-    ]] + [("secret", "whsec_c2hvcnQ=", "24 to 64 bytes"), ("max_in_flight", 101, "100"), ("timeout_seconds", 0, "300")]
+    cases = [
+        ("url", url, text)
+        for url, text in [
+            (endpoint.url(path).replace("https", "http"), "must start with https://"),
+            (endpoint.url(path, "user:password@127.0.0.1"), "must not contain credentials"),
+            (endpoint.url(f"{path}#part"), "or a fragment"),
+            (f"not a URL {path}", "is not a valid URL"),
+            (f"https://127.0.0.1:65536{path}", "is not a valid URL"),
+            (f"https://127.0.0.1:1{path}", "cannot connect"),
+            (endpoint.url(path, "127.0.0.2"), "webhooks.allow"),
+            (untrusted.url(path), "certificate"),
+            (endpoint.url("/wrong"), "status 200, and did not echo the challenge"),
+            (endpoint.url("/missing"), "status 404, and did not echo the challenge"),
+        ]
+    ] + [("secret", "whsec_c2hvcnQ=", "24 to 64 bytes"), ("max_in_flight", 101, "100"), ("timeout_seconds", 0, "300")]
     for field, value, text in cases:
         problem = call(nodes[1], 422, "PUT", push, {"url": endpoint.url(path), field: value})
         [error] = problem["errors"]
@@ -213,6 +256,7 @@ def test_groups_stay_in_order_despite_failures(nodes, endpoint):
             return 500
         processed[message["group_id"]].append(message["body"])
         return 200
+
     hook = Webhook(nodes, endpoint, create(nodes, "queues", "ordered", ordering="group", **SHORT_BACKOFF), respond)
     bodies = [str(n) for n in range(8)]
     for group in "abc":
@@ -226,7 +270,14 @@ def test_max_in_flight_limits_concurrent_requests(nodes, endpoint):
     may_respond = threading.Semaphore(0)
     # Another replica would run the webhook too, with a limit of its own, if the dispatcher stalled for a moment.
     source = create(nodes, "queues", "limited", replicas=1)
-    hook = Webhook(nodes, endpoint, source, lambda _: may_respond.acquire(timeout=300) and 200, max_in_flight=3, timeout_seconds=300)
+    hook = Webhook(
+        nodes,
+        endpoint,
+        source,
+        lambda _: may_respond.acquire(timeout=300) and 200,
+        max_in_flight=3,
+        timeout_seconds=300,
+    )
     send(nodes[0], source, *"abcdef")
     for answered in range(3):
         hook.wait_for(3 + answered)
@@ -254,6 +305,7 @@ def test_webhook_is_suspended_while_its_user_lacks_a_permission(nodes, endpoint,
 
     def grant(*permissions):
         call(nodes[0], 200, "PUT", f"{kind}/shared/grants/bob", {"permissions": permissions})
+
     grant(*permissions)
     if kind == "topics":
         bob.expect(201, "PUT", f"/v1/{(source := 'topics/shared/subscriptions/bobs')}", {})
@@ -264,7 +316,10 @@ def test_webhook_is_suspended_while_its_user_lacks_a_permission(nodes, endpoint,
     grant("manage")
     send(nodes[0], source, "after")
     hook.wait_for_status("suspended")
-    wait_until("the dispatcher suspends it", lambda: sum(it.metrics("alice").get("tertulia_webhooks_suspended", 0) for it in nodes))
+    wait_until(
+        "the dispatcher suspends it",
+        lambda: sum(it.metrics("alice").get("tertulia_webhooks_suspended", 0) for it in nodes),
+    )
     bob.expect(403, "PUT", f"/v1/{source}/push", hook.config)
     assert len(hook.requests()) == 1
     grant(*permissions)
@@ -273,7 +328,9 @@ def test_webhook_is_suspended_while_its_user_lacks_a_permission(nodes, endpoint,
 
 def test_webhook_outlives_a_session_but_not_an_api_key(nodes, endpoint):
     key = call(nodes[0], 201, "POST", "api-keys", {"name": "deploy"})
-    hook = Webhook(nodes, endpoint, create(nodes, "queues", "keyed"), client=nodes[0].bearer(key["secret"], retry_interval=0.2))
+    hook = Webhook(
+        nodes, endpoint, create(nodes, "queues", "keyed"), client=nodes[0].bearer(key["secret"], retry_interval=0.2)
+    )
     call(nodes[1], 204, "DELETE", f"api-keys/{key['api_key_id']}")
     send(nodes[0], hook.source, "pulled")
     hook.wait_for_status("suspended")
@@ -308,12 +365,17 @@ def test_authorization_goes_only_to_the_url_that_it_was_set_with(nodes, endpoint
     for invalid in AUTHORIZATION + "\r\nHost: other", AUTHORIZATION * 200:
         problem = call(nodes[0], 422, "PUT", f"{source}/push", {"url": endpoint.url(first), "authorization": invalid})
         assert problem["errors"][0]["field"] == "authorization" and URL_TOKEN not in json.dumps(problem)
-    wait_until("the changes are audited", lambda: all(it in nodes[1].log() for it in ("set_authorization", "remove_authorization")))
+    wait_until(
+        "the changes are audited",
+        lambda: all(it in nodes[1].log() for it in ("set_authorization", "remove_authorization")),
+    )
 
 
 @pytest.mark.gate
 def test_status_202_can_acknowledge(nodes, endpoint):
-    hook = Webhook(nodes, endpoint, create(nodes, "queues", "thanks"), lambda _: 202, ack_on_202=True, authorization="a" * 4096)
+    hook = Webhook(
+        nodes, endpoint, create(nodes, "queues", "thanks"), lambda _: 202, ack_on_202=True, authorization="a" * 4096
+    )
     send(nodes[0], hook.source, "a")
     hook.wait_for_states()
     assert [it.headers["authorization"] for it in hook.requests()] == ["a" * 4096]
@@ -323,17 +385,27 @@ def test_command_line(nodes, endpoint, tmp_path):
     def run(*args, **env):
         env |= {"TERTULIA_TOKEN": nodes[0].tokens["alice"], "HOME": str(tmp_path)}
         command = [nodes[0].binary, *args, "--endpoint", nodes[0].url, "--ca", nodes[0].ca_file]
-        return subprocess.run(command, env=env, check=True, stdout=subprocess.PIPE, text=True, timeout=TIMEOUT_SECONDS).stdout
+        return subprocess.run(
+            command, env=env, check=True, stdout=subprocess.PIPE, text=True, timeout=TIMEOUT_SECONDS
+        ).stdout
+
     source, url, secret = create(nodes, "topics", "cli"), endpoint.url("/cli"), new_webhook_secret()
     created, generated = run("webhook", "set", "cli/all", url).split("\nsecret")
     assert created == "webhook of cli/all created"
     send(nodes[0], source, "a")
     verify(endpoint.wait_for("/cli", 1)[0], generated.strip())
     options = ["--max-in-flight", "2", "--timeout", "1m"]
-    assert run("webhook", "set", "cli/all", url, *options, TERTULIA_WEBHOOK_SECRET=secret) == "webhook of cli/all updated\n"
+    assert (
+        run("webhook", "set", "cli/all", url, *options, TERTULIA_WEBHOOK_SECRET=secret)
+        == "webhook of cli/all updated\n"
+    )
     send(nodes[0], source, "b")
     verify(endpoint.wait_for("/cli", 2)[1], secret)
-    assert json.loads(run("webhook", "show", "cli/all", "-o", "json"))["config"] == {"url": url, "max_in_flight": 2, "timeout_seconds": 60}
+    assert json.loads(run("webhook", "show", "cli/all", "-o", "json"))["config"] == {
+        "url": url,
+        "max_in_flight": 2,
+        "timeout_seconds": 60,
+    }
     assert ["has_webhook", "yes"] in map(str.split, run("subscription", "show", "cli", "all").splitlines())
     run("webhook", "set", "cli/all", url, "--ack-on-202", TERTULIA_WEBHOOK_AUTHORIZATION=AUTHORIZATION)
     shown = dict(line.split(maxsplit=1) for line in run("webhook", "show", "cli/all").splitlines())
@@ -376,7 +448,10 @@ def test_last_delivery_is_unknown_after_a_failover_and_not_outdated_after_the_re
         hook.wait_for_outcome(others, *failed)
     finally:
         dispatcher.process.send_signal(signal.SIGCONT)
-    wait_until("the old outcome is gone", lambda: call(dispatcher, 200, "GET", f"{hook.source}/push")["last_outcome"] in ("failed", "unknown"))
+    wait_until(
+        "the old outcome is gone",
+        lambda: call(dispatcher, 200, "GET", f"{hook.source}/push")["last_outcome"] in ("failed", "unknown"),
+    )
 
 
 def test_killing_the_dispatcher_loses_nothing(nodes, endpoint):
@@ -388,9 +463,19 @@ def test_killing_the_dispatcher_loses_nothing(nodes, endpoint):
             return is_killed.wait(300) and 500
         processed.add((request.path, request.json["body"]))
         return 200
+
     settings = {"lease_seconds": 1, "max_failures": 100} | SHORT_BACKOFF
-    hooks = [Webhook(nodes, endpoint, create_on(nodes, dispatcher, "killed", kind, **settings), respond, max_in_flight=2, timeout_seconds=3)
-             for kind in KINDS]
+    hooks = [
+        Webhook(
+            nodes,
+            endpoint,
+            create_on(nodes, dispatcher, "killed", kind, **settings),
+            respond,
+            max_in_flight=2,
+            timeout_seconds=3,
+        )
+        for kind in KINDS
+    ]
     for hook in hooks:
         send(nodes[0], hook.source, *"abcdef")
     interrupted = [hook.wait_for(2)[:2] for hook in hooks]
@@ -417,7 +502,13 @@ def test_logs_and_data_files_contain_neither_secret_nor_url(nodes, endpoint):
     for node in nodes:
         node.stop()
     files = [it for node in nodes for it in node.data_dir.rglob("*") if it.is_file() and it.name != "ballast"]
-    secrets = [URL_TOKEN.encode(), b"whsec_", hook.secret[6:].encode(), base64.b64decode(hook.secret[6:]), b"private response"]
+    secrets = [
+        URL_TOKEN.encode(),
+        b"whsec_",
+        hook.secret[6:].encode(),
+        base64.b64decode(hook.secret[6:]),
+        b"private response",
+    ]
     has_name = False
     for path in files + list(nodes[0].sandbox.directory.glob("*.log")):
         content = path.read_bytes()
@@ -435,7 +526,9 @@ def test_webhooks_are_disabled_by_default(sandbox, endpoint):
     node.stop()
     del node.settings["WEBHOOKS__ENABLED"]
     node.start()
-    assert call(node, 403, "PUT", f"{hook.source}/push", {"url": endpoint.url("/disabled")})["code"] == "webhooks-disabled"
+    assert (
+        call(node, 403, "PUT", f"{hook.source}/push", {"url": endpoint.url("/disabled")})["code"] == "webhooks-disabled"
+    )
     assert "webhooks.enabled" in call(node, 200, "GET", f"{hook.source}/push")["status_detail"]
     send(node, hook.source, "a")
     assert [it["receive_count"] for it in receive(node, hook.source, wait_seconds=30)] == [1]

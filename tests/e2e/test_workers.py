@@ -32,7 +32,9 @@ def listed(client, path="/v1"):
 
 
 def running(client, path="/v1"):
-    return {it["name"]: {source["name"]: source["running_count"] for source in it["sources"]} for it in listed(client, path)}
+    return {
+        it["name"]: {source["name"]: source["running_count"] for source in it["sources"]} for it in listed(client, path)
+    }
 
 
 @pytest.mark.gate
@@ -63,7 +65,10 @@ def test_workers_are_shown_only_for_sources_that_the_caller_may_browse(node, cli
     foreign = {"receipts": [secret["receipt"], "x"]}
     assert client.expect(200, "POST", f"{JOBS}/heartbeats", foreign, named("both")) == {"accepted_count": 0}
     for name in ("x" * 129, "a\tb", "ñ"):
-        assert client.expect(422, "POST", f"{JOBS}/leases", {}, named(name))["errors"][0]["field"] == "header.X-Worker-Name"
+        assert (
+            client.expect(422, "POST", f"{JOBS}/leases", {}, named(name))["errors"][0]["field"]
+            == "header.X-Worker-Name"
+        )
     client.expect(204, "DELETE", f"{JOBS}?messages=discard")
     fill(client, 1)
     assert running(client, JOBS) == {}
@@ -98,7 +103,10 @@ def test_job_keeps_its_age_when_its_node_is_lost(sandbox):
 
     def jobs():
         page = clients[2].expect(200, "GET", "/v1/workers")
-        return page["complete"], [(job["message_id"], job["started_at"]) for it in page["items"] for job in it["sources"][0]["jobs"]]
+        return page["complete"], [
+            (job["message_id"], job["started_at"]) for it in page["items"] for job in it["sources"][0]["jobs"]
+        ]
+
     wait_for("the job", lambda: running(clients[2]), {"a": {"jobs": 1}})
     _, before = jobs()
     assert before[0][0] == message["id"]
@@ -113,21 +121,32 @@ def test_job_keeps_its_age_when_its_node_is_lost(sandbox):
 def test_hung_command_and_full_stream_stay_online_but_a_frozen_worker_does_not(sandbox, node, client):
     fill(client, 3)
     token = client.expect(201, "POST", "/v1/api-keys", {"name": "workers"})["secret"]
-    env = {"PATH": os.environ["PATH"], "TERTULIA_ENDPOINT": node.url, "TERTULIA_CA": str(node.ca_file), "TERTULIA_TOKEN": token}
+    env = {
+        "PATH": os.environ["PATH"],
+        "TERTULIA_ENDPOINT": node.url,
+        "TERTULIA_CA": str(node.ca_file),
+        "TERTULIA_TOKEN": token,
+    }
     stream = node.bearer(token).send("GET", f"{JOBS}/stream?max_in_flight=1", headers=named("stream"))
     sandbox.cleanup.callback(stream.close)
     command = ["--", "sh", "-c", "while kill -0 $PPID; do sleep 1; done"]
     sandbox.spawn("hung", [sandbox.binary, "consume", "jobs", "--worker-name", "hung", *command], env)
     wait_for("the first jobs", lambda: running(client), {"hung": {"jobs": 1}, "stream": {"jobs": 1}})
-    frozen = sandbox.spawn("frozen", [sandbox.binary, "consume", "jobs", *command], env | {"TERTULIA_WORKER_NAME": "frozen"})
+    frozen = sandbox.spawn(
+        "frozen", [sandbox.binary, "consume", "jobs", *command], env | {"TERTULIA_WORKER_NAME": "frozen"}
+    )
     wait_for("the last job", lambda: running(client).get("frozen"), {"jobs": 1})
     frozen.send_signal(signal.SIGSTOP)
     wait_for("the statuses", lambda: [it["status"] for it in listed(client)], ["offline", "busy", "busy"])
 
     def cli(name, *args):
         return sandbox.check(name, [sandbox.binary, "workers", *args], 60, env=env)
+
     rows = [line.split() for line in cli("table").splitlines()[1:]]
-    assert [[row[0], *row[2:5]] for row in rows[:2]] == [["frozen", "offline", "jobs", "1"], ["hung", "busy", "jobs", "1"]]
+    assert [[row[0], *row[2:5]] for row in rows[:2]] == [
+        ["frozen", "offline", "jobs", "1"],
+        ["hung", "busy", "jobs", "1"],
+    ]
     [job] = json.loads(cli("json", "jobs", "--output", "json"))["items"][1]["sources"][0]["jobs"]
     assert job["age_seconds"] >= 29
     assert job["message_id"] in cli("jobs", "jobs", "--jobs")

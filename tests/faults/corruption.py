@@ -42,7 +42,12 @@ def parse_arguments():
     add("--jobs", type=int, default=4, help="number of deployments to run concurrently")
     add("--single", action="store_true", help="test a single node instead of a three-node cluster")
     add("--rounds", type=int, nargs="+", metavar="NUMBER", help="run only these rounds of the seed")
-    add("--keep", type=Path, metavar="DIR", help="directory for artifacts of failed rounds (default: a new temporary one)")
+    add(
+        "--keep",
+        type=Path,
+        metavar="DIR",
+        help="directory for artifacts of failed rounds (default: a new temporary one)",
+    )
     add("--no-scrub", action="store_true", help="omit the scrubber settings, for binaries that do not support them")
     return parser.parse_args()
 
@@ -84,8 +89,12 @@ class Campaign:
             self.results.append(result)
             outcome = f"VIOLATION: {result.violation}" if result.violation else result.outcome
             tables = "".join(f" in {fault.table}" for fault in result.faults if fault.table)
-            print(f"round {result.plan.number}: {len(result.faults)} faults{tables}, {result.plan.state}, "
-                  f"{time.monotonic() - started:.0f} s: {outcome}", file=sys.stderr, flush=True)
+            print(
+                f"round {result.plan.number}: {len(result.faults)} faults{tables}, {result.plan.state}, "
+                f"{time.monotonic() - started:.0f} s: {outcome}",
+                file=sys.stderr,
+                flush=True,
+            )
             if result.violation:
                 self._save_artifacts(deployment, history)
                 return
@@ -134,9 +143,13 @@ def main():
         print_report(campaign.results, options.single)
     failed = [result for result in campaign.results if result.violation]
     for result in failed:
-        print(f"round {result.plan.number}: {result.violation}\n  see {campaign.artifacts_dir}/round-{result.plan.number}")
-    print(f"seed {options.seed}: {sum(len(result.faults) for result in campaign.results)} faults, {len(failed)} failed "
-          f"rounds, {time.monotonic() - started:.0f} s, {sum(os.times()[:4]):.0f} s of CPU")
+        print(
+            f"round {result.plan.number}: {result.violation}\n  see {campaign.artifacts_dir}/round-{result.plan.number}"
+        )
+    print(
+        f"seed {options.seed}: {sum(len(result.faults) for result in campaign.results)} faults, {len(failed)} failed "
+        f"rounds, {time.monotonic() - started:.0f} s, {sum(os.times()[:4]):.0f} s of CPU"
+    )
     return 1 if failed else 0
 
 

@@ -38,7 +38,9 @@ def all_calls(document):
         for parameter in (it for it in operation.parameters if it.location != "path"):
             key = (operation.method, parameter.name, parameter.type.name)
             values = samples(parameter.type, is_in_body=parameter.location == "body")
-            calls += [Call(operation, required | {parameter.name: value}) for value in values[: 1 if key in covered else None]]
+            calls += [
+                Call(operation, required | {parameter.name: value}) for value in values[: 1 if key in covered else None]
+            ]
             covered.add(key)
 
     return calls

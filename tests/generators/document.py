@@ -99,11 +99,22 @@ class Document:
             for it in definition.get("parameters", [])
         ]
         if body := definition.get("requestBody"):
-            parameters.append(Parameter("body", "body", Type(self.schemas, body["content"][JSON]["schema"]), body["required"]))
+            parameters.append(
+                Parameter("body", "body", Type(self.schemas, body["content"][JSON]["schema"]), body["required"])
+            )
 
         status, response = next(iter(definition["responses"].items()))
         content_type, media = next(iter(response.get("content", {}).items()), (None, None))
         response_type = media and Type(self.schemas, media["schema"])
 
-        return Operation(definition["operationId"], definition["tags"][0], method.upper(), path, bool(definition["security"]),
-                         parameters, int(status), content_type, response_type)
+        return Operation(
+            definition["operationId"],
+            definition["tags"][0],
+            method.upper(),
+            path,
+            bool(definition["security"]),
+            parameters,
+            int(status),
+            content_type,
+            response_type,
+        )

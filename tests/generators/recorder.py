@@ -79,7 +79,11 @@ def check(calls, command):
         result = subprocess.run([*command, f"http://127.0.0.1:{server.server_port}"], timeout=TIMEOUT_SECONDS)
         server.shutdown()
 
-    failures = [f"{call}: {difference}" for call, request in zip(calls, server.requests) for difference in differences(call, request)]
+    failures = [
+        f"{call}: {difference}"
+        for call, request in zip(calls, server.requests)
+        for difference in differences(call, request)
+    ]
 
     # The program stops at the first exception, which came from reading the last response or from making the next request.
     count = len(server.requests)
@@ -99,14 +103,20 @@ def differences(call, request):
         "method": (request.method, operation.method),
         "path": (urllib.parse.unquote(url.path), operation.path.format(**call.arguments)),
         "query": (sent_query(operation, url.query), expected_query(call)),
-        "headers": (headers, {it.name: call.arguments[it.name] for it in operation.located("header") if it.name in call.arguments}),
+        "headers": (
+            headers,
+            {it.name: call.arguments[it.name] for it in operation.located("header") if it.name in call.arguments},
+        ),
     }
     if operation.needs_token:
         comparisons["authorization"] = (request.headers.get_all("Authorization"), [f"Bearer {TOKEN}"])
     for body in operation.located("body"):
         # The broker reads a missing body, or null in its place, as an empty object.
         sent = json.loads(request.body or "null")
-        comparisons["body"] = (meaning(body.type, {} if sent is None else sent), meaning(body.type, call.arguments.get("body", {})))
+        comparisons["body"] = (
+            meaning(body.type, {} if sent is None else sent),
+            meaning(body.type, call.arguments.get("body", {})),
+        )
         if request.body:
             comparisons["content type"] = (request.headers.get_content_type(), JSON)
 

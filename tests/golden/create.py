@@ -43,7 +43,9 @@ def populate(nodes, oidc_token):
     token = dataset.create_administrator(first)
     admin = api(first, token)
     # Recording the zones changes the layout, which makes it a record.
-    wait_until("the layout has every zone", lambda: all(it["zone"] for it in admin("GET", "cluster/layout")["members"]), 120)
+    wait_until(
+        "the layout has every zone", lambda: all(it["zone"] for it in admin("GET", "cluster/layout")["members"]), 120
+    )
 
     paths = ["cluster/layout", *dataset.create_accounts(first, oidc_token), *dataset.create_legacy_queue(first)]
     for name in "move-from", "move-to":
@@ -68,13 +70,19 @@ def populate(nodes, oidc_token):
     expected = dataset.describe(first, oidc_token, [tables, journal], paths)
     responses = expected["responses"]
     for node in nodes:
-        assert (found := list(differences(responses, {path: api(node, token)("GET", path) for path in responses}))) == [], found
+        assert (
+            found := list(differences(responses, {path: api(node, token)("GET", path) for path in responses}))
+        ) == [], found
     return expected
 
 
 def write_deployment(sandbox, name, size, output):
     issuer = TokenIssuer(sandbox)
-    settings = issuer.settings | {"STORE__SEGMENT_BYTES": 1 << 20, "STORE__RESERVE_BYTES": 32 << 20, "CLUSTER__ZONE": "hall-1"}
+    settings = issuer.settings | {
+        "STORE__SEGMENT_BYTES": 1 << 20,
+        "STORE__RESERVE_BYTES": 32 << 20,
+        "CLUSTER__ZONE": "hall-1",
+    }
     if size > 1:
         settings["SECRET"] = new_secret()
     nodes = sandbox.cluster(size, **settings).nodes if size > 1 else [sandbox.node(**settings)]
@@ -90,7 +98,9 @@ def write_deployment(sandbox, name, size, output):
         node.kill()
     for node in nodes:
         tables = (node.data_dir / "store/tables.redb").read_bytes()
-        assert b"in-tables" in tables and b"in-journal" not in tables, "a checkpoint has emptied the journal; try again on an idle machine"
+        assert b"in-tables" in tables and b"in-journal" not in tables, (
+            "a checkpoint has emptied the journal; try again on an idle machine"
+        )
     assert sandbox.panics() == []
 
     expected |= {"size": size, "settings": settings, "killed_at": int(time.time())}

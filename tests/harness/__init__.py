@@ -16,6 +16,20 @@ ROOT = Path(__file__).resolve().parents[2]
 MIB = 1 << 20
 
 __all__ = [
-    "MIB", "NETWORK_ERRORS", "PASSWORD", "ROOT", "Client", "Cluster", "Node", "Response", "Sandbox", "basic_auth",
-    "exit_on_sigterm", "forged_signature", "new_secret", "run_concurrently", "wait_for_value", "wait_until",
+    "MIB",
+    "NETWORK_ERRORS",
+    "PASSWORD",
+    "ROOT",
+    "Client",
+    "Cluster",
+    "Node",
+    "Response",
+    "Sandbox",
+    "basic_auth",
+    "exit_on_sigterm",
+    "forged_signature",
+    "new_secret",
+    "run_concurrently",
+    "wait_for_value",
+    "wait_until",
 ]

@@ -34,13 +34,18 @@ class Kind:
 KINDS = {
     "plain": Kind("Plain"),
     "delayed": Kind("Delayed", lambda index: {"delay_seconds": WEEK_SECONDS - 60 * index}, state="delayed"),
-    "scattered": Kind("Delayed, scattered", lambda index: {"delay_seconds": index % 2 * WEEK_SECONDS}, state="delayed", has_gaps=True),
+    "scattered": Kind(
+        "Delayed, scattered", lambda index: {"delay_seconds": index % 2 * WEEK_SECONDS}, state="delayed", has_gaps=True
+    ),
     "grouped": Kind("100 groups", lambda index: {"group_id": str(index)}, {"ordering": "group"}),
     "own-group": Kind("One group per message", lambda index: {"group_id": f"{index}.#"}, {"ordering": "fair"}),
     "prioritized": Kind("Prioritized", lambda index: {"priority": 1 + index % 31}),
     "keyed": Kind("Keyed", lambda index: {"dedup_id": f"#.{index}"}, {"dedup_window_seconds": WEEK_SECONDS}),
-    "fifo": Kind("FIFO", lambda index: {"group_id": str(index), "dedup_id": f"#.{index}"},
-                 {"ordering": "group", "dedup_window_seconds": WEEK_SECONDS}),
+    "fifo": Kind(
+        "FIFO",
+        lambda index: {"group_id": str(index), "dedup_id": f"#.{index}"},
+        {"ordering": "group", "dedup_window_seconds": WEEK_SECONDS},
+    ),
     "retrying": Kind("Retrying", state="retrying", release={"outcome": "failed", "delay_seconds": WEEK_SECONDS}),
     "dead": Kind("Dead", state="dead", release={"outcome": "poison"}),
     "kept": Kind("Kept", settings={"keep_seconds": WEEK_SECONDS}, state="kept_messages"),
@@ -68,7 +73,9 @@ class Backlog:
 
     def connect(self, node):
         """Uses new connections to `node` from now on. Call it after a restart."""
-        self._clients = [node.client(self.user, keep_alive=True, timeout=60, retry_interval=0.05) for _ in range(CLIENTS)]
+        self._clients = [
+            node.client(self.user, keep_alive=True, timeout=60, retry_interval=0.05) for _ in range(CLIENTS)
+        ]
         self.client = self._clients[0]
         for client in self._clients:
             node.sandbox.cleanup.callback(client.close)
@@ -82,6 +89,7 @@ class Backlog:
     def size(self):
         def stats():
             return self.client.expect(200, "GET", self.target).get("stats")
+
         return wait_until(f"{self.target} has stats", stats)[self.kind.state]
 
     def fill(self, count):
@@ -102,19 +110,25 @@ class Backlog:
         def send_share(index):
             for number in numbers[index::CLIENTS]:
                 self._post(self._clients[index], f"{self.target}/messages", template.replace(b"#", b"%d" % number))
+
         run_concurrently(CLIENTS, send_share)
 
     def settle(self, count, release=None):
         """Receives `count` messages and acknowledges them, or releases them with the given fields."""
         # A lease blocks the rest of its ordered group, so one batch at a time can be leased.
-        clients, step = (1, BATCH) if self.kind.settings.get("ordering") == "group" else (CLIENTS, RECEIPTS_PER_SETTLEMENT)
-        action, item = (b"release", b'{"receipt":%s,' + json.dumps(release)[1:].encode()) if release else (b"ack", b"%s")
+        clients, step = (
+            (1, BATCH) if self.kind.settings.get("ordering") == "group" else (CLIENTS, RECEIPTS_PER_SETTLEMENT)
+        )
+        action, item = (
+            (b"release", b'{"receipt":%s,' + json.dumps(release)[1:].encode()) if release else (b"ack", b"%s")
+        )
 
         def settle_share(index):
             client = self._clients[index]
             for first in range(0, count, step)[index::clients]:
                 items = b",".join(item % receipt for receipt in self._lease(client, min(step, count - first)))
                 self._post(client, f"{self.source}/settlements", b'{"%s":[%s]}' % (action, items))
+
         run_concurrently(clients, settle_share)
 
     def _lease(self, client, count):

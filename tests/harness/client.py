@@ -25,8 +25,14 @@ def basic_auth(username, password):
 def forged_signature(access_key_id, signed_headers="host;x-amz-date;x-amz-target"):
     """Returns the headers of an SQS request whose signature is well formed and current, but wrong."""
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-    fields = f"Credential={access_key_id}/{now[:8]}/a/sqs/aws4_request,SignedHeaders={signed_headers},Signature={'0' * 64}"
-    return [("authorization", f"AWS4-HMAC-SHA256 {fields}"), ("x-amz-date", now), ("x-amz-target", "AmazonSQS.SendMessage")]
+    fields = (
+        f"Credential={access_key_id}/{now[:8]}/a/sqs/aws4_request,SignedHeaders={signed_headers},Signature={'0' * 64}"
+    )
+    return [
+        ("authorization", f"AWS4-HMAC-SHA256 {fields}"),
+        ("x-amz-date", now),
+        ("x-amz-target", "AmazonSQS.SendMessage"),
+    ]
 
 
 def tls_context(ca_file, alpn=None):
@@ -78,15 +84,21 @@ class Client:
     `expect` retries a request that returns 429 or 503 after that many seconds.
     """
 
-    def __init__(self, port, ca_file, authorization=None, *, keep_alive=False, source=None, timeout=20,
-                 retry_interval=None):
+    def __init__(
+        self, port, ca_file, authorization=None, *, keep_alive=False, source=None, timeout=20, retry_interval=None
+    ):
         self.port, self.ca_file, self.authorization = port, ca_file, authorization
         self.keep_alive, self.source, self.timeout, self.retry_interval = keep_alive, source, timeout, retry_interval
         self._connection, self._last_used = None, 0
 
     def _new_connection(self):
-        return http.client.HTTPSConnection("localhost", self.port, timeout=self.timeout, context=tls_context(self.ca_file),
-                                           source_address=self.source and (self.source, 0))
+        return http.client.HTTPSConnection(
+            "localhost",
+            self.port,
+            timeout=self.timeout,
+            context=tls_context(self.ca_file),
+            source_address=self.source and (self.source, 0),
+        )
 
     def connect(self):
         """Connects immediately and disables reconnection: if the node closes the connection, the next request fails."""
@@ -138,6 +150,7 @@ class Client:
             nonlocal response
             response = self.request(method, path, body, headers)
             return not self.retry_interval or response.status not in (429, 503)
+
         wait_until(lambda: response, is_final, RETRY_TIMEOUT_SECONDS, self.retry_interval)
         if response.status not in (status if isinstance(status, range) else [status]):
             raise AssertionError(f"expected status {status}: {response}")

@@ -51,23 +51,27 @@ class Cluster:
             node.spawn()
         for node in new_nodes:
             join = {"kind": "join", "node": node.wait_for_non_member_id()}
-            wait_until("the join is accepted",
-                       lambda: first.admin.request("POST", "/v1/cluster/layout/changes", join).status == 202)
+            wait_until(
+                "the join is accepted",
+                lambda: first.admin.request("POST", "/v1/cluster/layout/changes", join).status == 202,
+            )
         self.wait_for_layout()
 
     def wait_for_layout(self):
         """Waits until every node is a member and no layout change is in progress."""
+
         def is_complete():
             response = self.nodes[0].admin.request("GET", "/v1/cluster/layout")
             layout = response.json
             return response.status == 200 and len(layout["members"]) == len(self.nodes) and not layout.get("change")
+
         wait_until("the layout change is complete", is_complete, LAYOUT_TIMEOUT_SECONDS)
 
     def spawn_extra_node(self, **settings):
         """Starts a node that contacts the cluster, but is not a member until it joins."""
         node = self._create_node(**settings)
         # A seed list includes the node itself, and has exactly `bootstrap_expect` entries.
-        node.settings["CLUSTER__SEEDS"] = _seeds([*self.nodes[:self.settings["CLUSTER__BOOTSTRAP_EXPECT"] - 1], node])
+        node.settings["CLUSTER__SEEDS"] = _seeds([*self.nodes[: self.settings["CLUSTER__BOOTSTRAP_EXPECT"] - 1], node])
         return node.spawn()
 
 

@@ -44,10 +44,30 @@ class Endpoint(socketserver.ThreadingTCPServer):
         super().__init__((host, 0), _Handler)
         self.port = self.server_address[1]
         self.ca_file, key = (sandbox.directory / f"endpoint-{self.port}.{suffix}" for suffix in ("pem", "key"))
-        subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
-                        "-subj", f"/CN=endpoint-{self.port}", "-addext", f"subjectAltName={names}",
-                        "-addext", "basicConstraints=critical,CA:FALSE", "-keyout", key, "-out", self.ca_file],
-                       check=True, capture_output=True)
+        subprocess.run(
+            [
+                "openssl",
+                "req",
+                "-x509",
+                "-newkey",
+                "ec",
+                "-pkeyopt",
+                "ec_paramgen_curve:P-256",
+                "-nodes",
+                "-subj",
+                f"/CN=endpoint-{self.port}",
+                "-addext",
+                f"subjectAltName={names}",
+                "-addext",
+                "basicConstraints=critical,CA:FALSE",
+                "-keyout",
+                key,
+                "-out",
+                self.ca_file,
+            ],
+            check=True,
+            capture_output=True,
+        )
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.tls.load_cert_chain(self.ca_file, key)
         self.settings = {"WEBHOOKS__ENABLED": "true", "WEBHOOKS__ALLOW": "127.0.0.1", "WEBHOOKS__CA_FILE": self.ca_file}
@@ -65,8 +85,11 @@ class Endpoint(socketserver.ThreadingTCPServer):
 
     def wait_for(self, path, count):
         """Waits for at least `count` deliveries to `path`, and returns all of them."""
-        wait_until(lambda: f"{path} gets {count} deliveries, but got {len(self.received(path))}",
-                   lambda: len(self.received(path)) >= count, TIMEOUT_SECONDS)
+        wait_until(
+            lambda: f"{path} gets {count} deliveries, but got {len(self.received(path))}",
+            lambda: len(self.received(path)) >= count,
+            TIMEOUT_SECONDS,
+        )
         return self.received(path)
 
     def verify_request(self, request, client_address):
@@ -97,7 +120,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if len(body := self.rfile.read(length)) < length:
             raise ConnectionError("the request is incomplete")
         headers = {name.lower(): value for name, value in self.headers.items()}
-        status, headers, body = self.server.respond(Request(self.path, headers, body, self.client_address[1], time.monotonic()))
+        status, headers, body = self.server.respond(
+            Request(self.path, headers, body, self.client_address[1], time.monotonic())
+        )
         self.send_response(status)
         for name, value in (headers | {"content-length": len(body)}).items():
             self.send_header(name, value)

@@ -19,7 +19,11 @@ def reboot(nodes, clock_offset_seconds=0):
     library, boot_id = compile_library(sandbox, "reboot"), sandbox.directory / "boot_id"
     boot_id.write_text("another boot")
     for node in nodes:
-        node.extra_env = {"LD_PRELOAD": str(library), "BOOT_ID_FILE": str(boot_id), "CLOCK_OFFSET_SECONDS": str(clock_offset_seconds)}
+        node.extra_env = {
+            "LD_PRELOAD": str(library),
+            "BOOT_ID_FILE": str(boot_id),
+            "CLOCK_OFFSET_SECONDS": str(clock_offset_seconds),
+        }
 
 
 class Faults:

@@ -21,7 +21,9 @@ def is_released(version):
 def api(node, token):
     """Returns a function that sends a request, and checks that it succeeds."""
     client = node.bearer(token, timeout=60, retry_interval=0.2)
-    return lambda method, path, body=None, headers=(): client.expect(range(200, 300), method, f"/v1/{path}", body, headers)
+    return lambda method, path, body=None, headers=(): client.expect(
+        range(200, 300), method, f"/v1/{path}", body, headers
+    )
 
 
 def listing(source):
@@ -30,8 +32,13 @@ def listing(source):
 
 def run(node, token, *args):
     """Runs a `tertulia` command, and returns its output."""
-    env = node.extra_env | {"TERTULIA_ENDPOINT": node.url, "TERTULIA_CA": node.ca_file, "TERTULIA_TOKEN": token,
-                            "TERTULIA_PASSPHRASE": PASSPHRASE, "HOME": node.sandbox.directory}
+    env = node.extra_env | {
+        "TERTULIA_ENDPOINT": node.url,
+        "TERTULIA_CA": node.ca_file,
+        "TERTULIA_TOKEN": token,
+        "TERTULIA_PASSPHRASE": PASSPHRASE,
+        "HOME": node.sandbox.directory,
+    }
     result = subprocess.run([node.binary, *args], env=env, capture_output=True, text=True, timeout=180)
     assert result.returncode == 0, result
     return result.stdout

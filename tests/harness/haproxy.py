@@ -13,7 +13,9 @@ class HAProxy:
         self.url = f"https://localhost:{port}"
         self._sandbox = sandbox
         config = (ROOT / "docker/haproxy.cfg").read_text().replace("/trust/ca.pem", str(active[0].ca_file))
-        config = re.sub(r"(?m)^ +server .*\n", "", config).replace(":7400", f"127.0.0.1:{port}") + "    option allbackups\n"
+        config = (
+            re.sub(r"(?m)^ +server .*\n", "", config).replace(":7400", f"127.0.0.1:{port}") + "    option allbackups\n"
+        )
         for node in *active, *backups:
             config += f"    server {node.name} 127.0.0.1:{node.port}{'' if node in active else ' backup'}\n"
         (sandbox.directory / "haproxy.cfg").write_text(config)

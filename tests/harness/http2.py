@@ -18,23 +18,36 @@ def frame(kind, flags, stream, payload=b""):
 
 def header_block(method, path, headers=()):
     """Encodes a request's headers in HPACK: an update that sets the table size to zero, and then only literals."""
+
     def literal(value):
         length, remainder = bytearray([min(len(value), 127)]), len(value) - 127
         while remainder >= 0:
             length.append(remainder % 128 | (128 if remainder >= 128 else 0))
             remainder = remainder // 128 if remainder >= 128 else -1
         return bytes(length) + value.encode()
+
     fields = [(":method", method), (":scheme", "https"), (":authority", "localhost"), (":path", path), *headers]
     return b"\x20" + b"".join(b"\0" + literal(name) + literal(value) for name, value in fields)
 
 
 def request(stream, block, body=b""):
     """Returns the frames of a complete request."""
+
     def split(data, first_kind, next_kind, last_flags, first_flags=0):
         starts = range(0, len(data), FRAME_BYTES_MAX)
-        return b"".join(frame(next_kind if at else first_kind, first_flags * (at == 0) | last_flags * (at == starts[-1]),
-                              stream, data[at:at + FRAME_BYTES_MAX]) for at in starts)
-    return split(block, HEADERS, CONTINUATION, END_HEADERS, 0 if body else END_STREAM) + split(body, DATA, DATA, END_STREAM)
+        return b"".join(
+            frame(
+                next_kind if at else first_kind,
+                first_flags * (at == 0) | last_flags * (at == starts[-1]),
+                stream,
+                data[at : at + FRAME_BYTES_MAX],
+            )
+            for at in starts
+        )
+
+    return split(block, HEADERS, CONTINUATION, END_HEADERS, 0 if body else END_STREAM) + split(
+        body, DATA, DATA, END_STREAM
+    )
 
 
 def read_frames(stream):
@@ -63,7 +76,9 @@ def synchronize(stream, frames):
             any(payload == b"in order" for *_, payload in frames)
 
 
-def open_streams(node, connections, streams, method, path, user=None, headers=(), body=None, end_stream=True, **options):
+def open_streams(
+    node, connections, streams, method, path, user=None, headers=(), body=None, end_stream=True, **options
+):
     """Sends the same request on `streams` streams of each of `connections` new connections."""
     if user:
         headers = [("authorization", node.authorization(user)), ("content-type", "application/json"), *headers]
@@ -73,6 +88,7 @@ def open_streams(node, connections, streams, method, path, user=None, headers=()
         if body is None:
             return frame(HEADERS, END_HEADERS | end, stream, block)
         return frame(HEADERS, END_HEADERS, stream, block) + frame(DATA, end, stream, body)
+
     requests = b"".join(map(frames, range(1, 2 * streams, 2)))
     for _ in range(connections):
         connect(node, **options).sendall(requests)

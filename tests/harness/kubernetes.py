@@ -26,10 +26,32 @@ TIMEOUT_SECONDS = 180
 def self_signed_certificate(sandbox, host):
     """Returns the paths of a new certificate and its key."""
     certificate, key = sandbox.directory / f"{host}.crt", sandbox.directory / f"{host}.key"
-    sandbox.check("openssl", [
-        "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "30",
-        "-subj", f"/CN={host}", "-addext", f"subjectAltName=DNS:{host}", "-addext", "basicConstraints=CA:FALSE",
-        "-keyout", key, "-out", certificate], TIMEOUT_SECONDS)
+    sandbox.check(
+        "openssl",
+        [
+            "openssl",
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:prime256v1",
+            "-nodes",
+            "-days",
+            "30",
+            "-subj",
+            f"/CN={host}",
+            "-addext",
+            f"subjectAltName=DNS:{host}",
+            "-addext",
+            "basicConstraints=CA:FALSE",
+            "-keyout",
+            key,
+            "-out",
+            certificate,
+        ],
+        TIMEOUT_SECONDS,
+    )
     return certificate, key
 
 
@@ -45,32 +67,73 @@ class Kubernetes:
         self._start_api_server()
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
         self.api.expect(201, "POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
-        sandbox.spawn("kube-controller-manager", [
-            "kube-controller-manager", f"--kubeconfig={self.kubeconfig}", f"--controllers={CONTROLLERS}",
-            "--leader-elect=false", "--secure-port=0"])
+        sandbox.spawn(
+            "kube-controller-manager",
+            [
+                "kube-controller-manager",
+                f"--kubeconfig={self.kubeconfig}",
+                f"--controllers={CONTROLLERS}",
+                "--leader-elect=false",
+                "--secure-port=0",
+            ],
+        )
 
     def _start_api_server(self):
         sandbox, port, token = self.sandbox, self.sandbox.allocate_ports(), secrets.token_hex()
         etcd, etcd_peers = (f"http://127.0.0.1:{port + offset}" for offset in (1, 2))
-        sandbox.spawn("etcd", [
-            "etcd", "--data-dir=etcd", "--unsafe-no-fsync", f"--listen-client-urls={etcd}", f"--advertise-client-urls={etcd}",
-            f"--listen-peer-urls={etcd_peers}"])
+        sandbox.spawn(
+            "etcd",
+            [
+                "etcd",
+                "--data-dir=etcd",
+                "--unsafe-no-fsync",
+                f"--listen-client-urls={etcd}",
+                f"--advertise-client-urls={etcd}",
+                f"--listen-peer-urls={etcd_peers}",
+            ],
+        )
         certificate, key = self_signed_certificate(sandbox, "localhost")
         (sandbox.directory / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
-        server = sandbox.spawn("kube-apiserver", [
-            "kube-apiserver", f"--etcd-servers={etcd}", "--bind-address=127.0.0.1", f"--secure-port={port}",
-            "--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none", "--service-cluster-ip-range=10.96.0.0/24",
-            f"--tls-cert-file={certificate}", f"--tls-private-key-file={key}", "--token-auth-file=tokens.csv",
-            f"--service-account-key-file={certificate}", f"--service-account-signing-key-file={key}",
-            "--service-account-issuer=https://localhost"])
+        server = sandbox.spawn(
+            "kube-apiserver",
+            [
+                "kube-apiserver",
+                f"--etcd-servers={etcd}",
+                "--bind-address=127.0.0.1",
+                f"--secure-port={port}",
+                "--advertise-address=127.0.0.1",
+                "--endpoint-reconciler-type=none",
+                "--service-cluster-ip-range=10.96.0.0/24",
+                f"--tls-cert-file={certificate}",
+                f"--tls-private-key-file={key}",
+                "--token-auth-file=tokens.csv",
+                f"--service-account-key-file={certificate}",
+                f"--service-account-signing-key-file={key}",
+                "--service-account-issuer=https://localhost",
+            ],
+        )
         self.api = Client(port, certificate, f"Bearer {token}", timeout=TIMEOUT_SECONDS)
         self.kubeconfig.touch(0o600)
-        self.kubeconfig.write_text(json.dumps({
-            "current-context": "test",
-            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test", "namespace": NAMESPACE}}],
-            "clusters": [{"name": "test", "cluster": {
-                "server": f"https://localhost:{port}", "certificate-authority": str(certificate)}}],
-            "users": [{"name": "test", "user": {"token": token}}]}))
+        self.kubeconfig.write_text(
+            json.dumps(
+                {
+                    "current-context": "test",
+                    "contexts": [
+                        {"name": "test", "context": {"cluster": "test", "user": "test", "namespace": NAMESPACE}}
+                    ],
+                    "clusters": [
+                        {
+                            "name": "test",
+                            "cluster": {
+                                "server": f"https://localhost:{port}",
+                                "certificate-authority": str(certificate),
+                            },
+                        }
+                    ],
+                    "users": [{"name": "test", "user": {"token": token}}],
+                }
+            )
+        )
 
         def is_ready():
             assert server.poll() is None, f"kube-apiserver exited with {server.returncode}"
@@ -78,6 +141,7 @@ class Kubernetes:
                 return self.api.request("GET", "/readyz").status == 200
             except NETWORK_ERRORS:
                 return False
+
         wait_until("kube-apiserver is ready", is_ready, TIMEOUT_SECONDS, interval=0.5)
 
     def helm(self, *args):
@@ -93,13 +157,17 @@ class Kubernetes:
 
     def secret(self, name):
         """Returns the decoded values of a Secret."""
-        return {key: base64.b64decode(value).decode() for key, value in self.get(f"{CORE}/secrets/{name}")["data"].items()}
+        return {
+            key: base64.b64decode(value).decode() for key, value in self.get(f"{CORE}/secrets/{name}")["data"].items()
+        }
 
     def wait_until(self, description, condition):
         """Runs the pods until `condition` holds, and returns its value."""
+
         def check():
             self.sync()
             return condition()
+
         return wait_until(description, check, TIMEOUT_SECONDS, interval=0.5)
 
     def sync(self):

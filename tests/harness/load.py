@@ -28,9 +28,11 @@ def add_victim_and_attacker(node):
 
 def let_memory_settle(node):
     """Waits up to three seconds for the allocator to release password hashing memory. A timeout is not an error."""
+
     def has_settled():
         node.admin.expect(200, "GET", "/v1/users/me")
         return node.memory() <= 100 * MIB
+
     with contextlib.suppress(AssertionError):
         wait_until("memory is released", has_settled, timeout=3, interval=0.1)
     node.admin.expect(200, "GET", "/v1/users/me")

@@ -44,7 +44,9 @@ class Node:
 
     def spawn(self, args=("serve",), wrapper=(), env=(), output=None):
         """Starts the process without waiting. `wrapper` precedes the binary on the command line."""
-        self.process = self.sandbox.spawn(self.name, [*wrapper, self.binary, *args], self.environment() | dict(env), output)
+        self.process = self.sandbox.spawn(
+            self.name, [*wrapper, self.binary, *args], self.environment() | dict(env), output
+        )
         return self
 
     def start(self, **options):
@@ -65,16 +67,20 @@ class Node:
 
     def wait_for_non_member_id(self):
         """Waits until the node has found a cluster of which it is not a member, and returns its id."""
+
         def find():
             response = self.status("/readyz") and self.client().request("GET", "/readyz")
             return response and response.code == "not-a-member" and response.json["node"]
+
         return wait_until(f"{self.name} is waiting to join", find, START_TIMEOUT_SECONDS)
 
     def announced_url(self, path):
         """Waits for the startup banner and returns the URL in it that ends with `path`."""
+
         def find():
             self._check_running()
             return re.search(rf"(https?://\S+{re.escape(path)})\s", self.log())
+
         return wait_until(f"{self.name} prints the URL of {path}", find, START_TIMEOUT_SECONDS)[1]
 
     def _check_running(self):
@@ -122,7 +128,9 @@ class Node:
 
     def log_in(self, user, **options):
         """Creates a session and returns its token."""
-        return self.client(**options).expect(201, "POST", "/v1/sessions", {"username": user, "password": PASSWORD})["token"]
+        return self.client(**options).expect(201, "POST", "/v1/sessions", {"username": user, "password": PASSWORD})[
+            "token"
+        ]
 
     def connect(self, tls=True, alpn=None, source="127.0.0.1", port=None, timeout=20):
         """Opens a socket for tests that write raw bytes. It stays open until teardown unless the test closes it."""
@@ -143,8 +151,10 @@ class Node:
 
     def wait_for_metric(self, prefix, minimum, user=None):
         """Waits until the series that start with `prefix` add up to at least `minimum`."""
-        wait_until(lambda: f"{prefix} reaches {minimum} (currently {self.metric_sum(prefix, user)})",
-                   lambda: self.metric_sum(prefix, user) >= minimum)
+        wait_until(
+            lambda: f"{prefix} reaches {minimum} (currently {self.metric_sum(prefix, user)})",
+            lambda: self.metric_sum(prefix, user) >= minimum,
+        )
 
     def memory(self, field="VmRSS"):
         """Returns the resident memory in bytes, or its peak if `field` is `VmHWM`."""
@@ -152,7 +162,9 @@ class Node:
 
     def store_bytes(self):
         """Returns the disk space allocated to the store, excluding the ballast file."""
-        return sum(path.stat().st_blocks * 512 for path in (self.data_dir / "store").iterdir() if path.name != "ballast")
+        return sum(
+            path.stat().st_blocks * 512 for path in (self.data_dir / "store").iterdir() if path.name != "ballast"
+        )
 
     def cpu_seconds(self):
         """Returns the CPU time of all threads. The clock id is the one that `clock_getcpuclockid` returns."""

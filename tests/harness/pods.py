@@ -32,6 +32,7 @@ def hold_namespaces(sandbox, name, commands):
     def is_done():
         assert process.poll() is None, sandbox.log(name)
         return done.exists()
+
     wait_until(f"the namespaces of {name} exist", is_done, TIMEOUT_SECONDS)
     (sandbox.directory / f"{name}.log").unlink()
     return process
@@ -63,7 +64,10 @@ class PodNetwork:
         return address, [
             f"ip link add eth0 type veth peer name {port} netns {self.bridge.pid}",
             f"nsenter -t {self.bridge.pid} --net ip link set {port} master pods up",
-            f"ip address add {address}/24 dev eth0", "ip link set eth0 up", "ip link set lo up"]
+            f"ip address add {address}/24 dev eth0",
+            "ip link set eth0 up",
+            "ip link set lo up",
+        ]
 
 
 class Pod:
@@ -116,22 +120,45 @@ class Pod:
 
     def _command(self, args):
         user = f"{self.security['runAsUser']}:{self.security['runAsGroup']}"
-        return [shutil.which("nsenter"), "-t", str(self.namespaces.pid), "--net", "--mount", "--uts", shutil.which("chroot"),
-                f"--userspec={user}", f"--groups={self.security['fsGroup']}", self.root, "/image/tertulia", *args]
+        return [
+            shutil.which("nsenter"),
+            "-t",
+            str(self.namespaces.pid),
+            "--net",
+            "--mount",
+            "--uts",
+            shutil.which("chroot"),
+            f"--userspec={user}",
+            f"--groups={self.security['fsGroup']}",
+            self.root,
+            "/image/tertulia",
+            *args,
+        ]
 
     def start(self):
         env = self.environment()
-        self.process = self.sandbox.spawn(self.name, self._command(expand(arg, env) for arg in self.container["args"]), env)
+        self.process = self.sandbox.spawn(
+            self.name, self._command(expand(arg, env) for arg in self.container["args"]), env
+        )
 
     def exec(self, *args, **env):
         """Runs `tertulia` as `kubectl exec` does, and returns the completed process."""
-        return subprocess.run(self._command(args), env=self.environment() | env, stdin=subprocess.DEVNULL,
-                              capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+        return subprocess.run(
+            self._command(args),
+            env=self.environment() | env,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_SECONDS,
+        )
 
     def terminate(self):
         """Sends SIGTERM on the first call. Returns whether the pod is gone, and checks that it needed no SIGKILL."""
         if self._kill_at is None:
-            self.is_ready, self._kill_at = False, time.monotonic() + self.manifest["spec"]["terminationGracePeriodSeconds"]
+            self.is_ready, self._kill_at = (
+                False,
+                time.monotonic() + self.manifest["spec"]["terminationGracePeriodSeconds"],
+            )
             self.process.terminate()
         if self.process.poll() is None:
             assert time.monotonic() < self._kill_at, f"{self.name} outlived its termination grace period"

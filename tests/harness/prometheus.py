@@ -20,9 +20,16 @@ class Prometheus:
         self.address, self.key_file = f"127.0.0.1:{sandbox.allocate_ports()}", self.directory / "api-key"
         self._write_config(nodes)
         self.key_file.write_text("\n")
-        self.process = sandbox.spawn("prometheus", [
-            "prometheus", f"--config.file={self.directory}/prometheus.yml", "--log.level=error",
-            f"--storage.tsdb.path={self.directory}/series", f"--web.listen-address={self.address}"])
+        self.process = sandbox.spawn(
+            "prometheus",
+            [
+                "prometheus",
+                f"--config.file={self.directory}/prometheus.yml",
+                "--log.level=error",
+                f"--storage.tsdb.path={self.directory}/series",
+                f"--web.listen-address={self.address}",
+            ],
+        )
 
     def _write_config(self, nodes):
         config = (DOCKER / "prometheus.yml").read_text().replace(": 5s", f": {self.interval_seconds}s")

@@ -41,6 +41,7 @@ class Proxy:
             server = await asyncio.start_server(self._forward, sock=listener)
             await self._stopped.wait()
             server.close()
+
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
             runner.run(serve())
 
@@ -50,8 +51,10 @@ class Proxy:
             await self._unblocked.wait()
             target_reader, target_writer = await asyncio.open_connection("127.0.0.1", self._target_port)
             with contextlib.closing(target_writer):
-                await asyncio.gather(self._copy(client_reader, target_writer, is_throttled=False),
-                                     self._copy(target_reader, client_writer, is_throttled=True))
+                await asyncio.gather(
+                    self._copy(client_reader, target_writer, is_throttled=False),
+                    self._copy(target_reader, client_writer, is_throttled=True),
+                )
 
     async def _copy(self, reader, writer, is_throttled):
         def write(data):
@@ -86,7 +89,9 @@ class Interceptor(http.server.ThreadingHTTPServer):
             def do_POST(self):
                 body = self.rfile.read(int(self.headers.get("content-length", 0)))
                 client = Client(node.port, node.ca_file, self.headers["authorization"], timeout=60)
-                response = hook(self.path, json.loads(body or "{}"), lambda: client.request(self.command, self.path, body or None))
+                response = hook(
+                    self.path, json.loads(body or "{}"), lambda: client.request(self.command, self.path, body or None)
+                )
                 self.close_connection = response is None
                 with contextlib.suppress(OSError):
                     if response is not None:

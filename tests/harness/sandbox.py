@@ -61,8 +61,15 @@ class Sandbox:
         if env is not None and "TEST_PORTABLE_OS" in os.environ:
             env = env | {"TEST_PORTABLE_OS": os.environ["TEST_PORTABLE_OS"]}
         with open(self.directory / f"{name}.log", "ab") as log:
-            process = subprocess.Popen(command, env=env, cwd=cwd or self.directory, stdin=subprocess.DEVNULL,
-                                       stdout=output or log, stderr=subprocess.STDOUT, start_new_session=True)
+            process = subprocess.Popen(
+                command,
+                env=env,
+                cwd=cwd or self.directory,
+                stdin=subprocess.DEVNULL,
+                stdout=output or log,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
         # Skip a process that has been reaped, because its pid may have been reused.
         self.cleanup.callback(lambda: process.returncode is None and _kill_session(process))
         return process

@@ -3,8 +3,13 @@
 import json
 
 WEBSOCKET = "/v1/connect"
-UPGRADE = ["connection: upgrade", "upgrade: websocket", "sec-websocket-version: 13", "sec-websocket-key: a2V5",
-           "sec-websocket-protocol: tertulia.v1"]
+UPGRADE = [
+    "connection: upgrade",
+    "upgrade: websocket",
+    "sec-websocket-version: 13",
+    "sec-websocket-key: a2V5",
+    "sec-websocket-protocol: tertulia.v1",
+]
 
 
 def request_head(path, authorization=None):

@@ -50,5 +50,5 @@ def _item_bounds(image, offset):
 
 def _rows(image, offset):
     bounds = _item_bounds(image, offset)
-    items = [image[offset + start:offset + end] for start, end in zip(bounds, bounds[1:])]
-    return zip(items, items[len(items) // 2:])
+    items = [image[offset + start : offset + end] for start, end in zip(bounds, bounds[1:])]
+    return zip(items, items[len(items) // 2 :])

@@ -59,6 +59,7 @@ class Traffic:
 
         def stalled():
             return {queue for *_, queue in self._flows} - {it.queue for it in self.sent_since(now) if it.deliveries}
+
         wait_until(lambda: f"{sorted(stalled())} deliver; failures: {self.failures[-3:]}", lambda: not stalled())
 
     def stop_sending(self):
@@ -119,7 +120,9 @@ class Traffic:
             body = f"{queue}/{number}"
             fields = {"keyed": {"dedup_id": str(number)}, "grouped": {"group_id": str(number % 8)}}.get(kind, {})
             message = self.messages[body] = Message(kind, queue, time.monotonic())
-            message.is_confirmed = bool(self._post(client, 201, f"{target}/messages", {"messages": [{"body": body} | fields]}))
+            message.is_confirmed = bool(
+                self._post(client, 201, f"{target}/messages", {"messages": [{"body": body} | fields]})
+            )
             message.finished = time.monotonic()
         for client in clients:
             client.close()

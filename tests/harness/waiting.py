@@ -15,7 +15,9 @@ def wait_until(description, condition, timeout=TIMEOUT_SECONDS, interval=0.05):
     deadline = time.monotonic() + timeout
     while not (value := condition()):
         if time.monotonic() > deadline:
-            raise AssertionError(f"timed out after {timeout} s: {description() if callable(description) else description}")
+            raise AssertionError(
+                f"timed out after {timeout} s: {description() if callable(description) else description}"
+            )
         time.sleep(interval)
     return value
 

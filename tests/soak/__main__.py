@@ -44,6 +44,7 @@ def run_timeline(deployment, history, seconds):
         run_for(RECOVERY)
         with history.period(FAULT_FREE):
             run_for(FAULT_FREE_PERIOD)
+
     warm_up_end = time.monotonic() + (WARM_UP - RECOVERY) * seconds
     run_for(FAULT)
     deployment.grow()
@@ -72,6 +73,7 @@ def run(sandbox, history, options):
         while not finished.is_set():
             deployment.sample()
             finished.wait(max(1, seconds / SAMPLES))
+
     deployment.workload.start_thread(sample)
     try:
         run_timeline(deployment, history, seconds)
@@ -97,12 +99,18 @@ def write_report(checker, violations, directory):
 
 
 def main():
-    parser = argparse.ArgumentParser("tests/soak/run.sh", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "tests/soak/run.sh", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("binary")
     parser.add_argument("--minutes", type=float, default=60, help="the duration (default: 60)")
     parser.add_argument("--rate", type=float, default=25, help="new messages per second, in total (default: 25)")
-    parser.add_argument("--backlog", type=int, default=5_000, help="messages that wait from the start to the end (default: 5000)")
-    parser.add_argument("--out", type=Path, default=ROOT / "target/soak", help="the directory for the results (default: target/soak)")
+    parser.add_argument(
+        "--backlog", type=int, default=5_000, help="messages that wait from the start to the end (default: 5000)"
+    )
+    parser.add_argument(
+        "--out", type=Path, default=ROOT / "target/soak", help="the directory for the results (default: target/soak)"
+    )
     options = parser.parse_args()
     exit_on_sigterm()
     options.out.mkdir(parents=True, exist_ok=True)

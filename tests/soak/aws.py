@@ -31,7 +31,9 @@ class AwsApplication:
             self._urls[name] = self._sqs.create_queue(QueueName=name, Attributes=attributes)["QueueUrl"]
         for flow in CONTINUOUS:
             if flow.client == "aws" and flow.is_topic:
-                topic = self._topics[flow.target] = self._sns.create_topic(Name=flow.target, Attributes={"FifoTopic": "true"})["TopicArn"]
+                topic = self._topics[flow.target] = self._sns.create_topic(
+                    Name=flow.target, Attributes={"FifoTopic": "true"}
+                )["TopicArn"]
                 for name in flow.sources:
                     attributes = {"RawMessageDelivery": json.dumps(name != ENVELOPED)}
                     self._sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=queue_arn(name), Attributes=attributes)
@@ -61,8 +63,13 @@ class AwsApplication:
     def consume(self, source, stopped):
         while not stopped.is_set():
             requested = time.monotonic()
-            response = self._call(self._sqs.receive_message, QueueUrl=self._urls[source], MaxNumberOfMessages=10,
-                                  WaitTimeSeconds=WAIT_SECONDS, MessageSystemAttributeNames=["All"])
+            response = self._call(
+                self._sqs.receive_message,
+                QueueUrl=self._urls[source],
+                MaxNumberOfMessages=10,
+                WaitTimeSeconds=WAIT_SECONDS,
+                MessageSystemAttributeNames=["All"],
+            )
             messages = (response or {}).get("Messages", [])
             for message in messages:
                 if source == ENVELOPED:
@@ -85,11 +92,18 @@ class AwsApplication:
         if action == "retry":
             self._release(source, message, delay_seconds=1)
             return False
-        response = self._call(self._sqs.delete_message, OUTDATED, QueueUrl=self._urls[source], ReceiptHandle=message["ReceiptHandle"])
+        response = self._call(
+            self._sqs.delete_message, OUTDATED, QueueUrl=self._urls[source], ReceiptHandle=message["ReceiptHandle"]
+        )
         if response:
             self._history.add("acked", source=source, uuid=message["MessageId"])
         return bool(response)
 
     def _release(self, source, message, delay_seconds):
-        self._call(self._sqs.change_message_visibility, OUTDATED, QueueUrl=self._urls[source], ReceiptHandle=message["ReceiptHandle"],
-                   VisibilityTimeout=delay_seconds)
+        self._call(
+            self._sqs.change_message_visibility,
+            OUTDATED,
+            QueueUrl=self._urls[source],
+            ReceiptHandle=message["ReceiptHandle"],
+            VisibilityTimeout=delay_seconds,
+        )

@@ -58,8 +58,18 @@ class Checker:
 
     def violations(self, is_drained=True):
         """Returns the descriptions of the violations, by label. Two checks need a run that has reached its end."""
-        checks = [self.returned, self.duplicated, self.out_of_order, self.early, self.missing_from_backup, self.unexpected_error,
-                  self.leased_twice, self.lease_lost_early, self.token_did_not_increase, self.survived_removal]
+        checks = [
+            self.returned,
+            self.duplicated,
+            self.out_of_order,
+            self.early,
+            self.missing_from_backup,
+            self.unexpected_error,
+            self.leased_twice,
+            self.lease_lost_early,
+            self.token_did_not_increase,
+            self.survived_removal,
+        ]
         if is_drained:
             checks += [self.lost, self.never_sent]
         return {check.__name__: found for check in checks if (found := list(check()))}
@@ -67,7 +77,11 @@ class Checker:
     def required_sources(self, send):
         """Yields the sources that must deliver a confirmed message."""
         late_sources = FLOWS[send["target"]].late_sources
-        yield from (it["source"] for it in self.records["subscribed"] if it["source"] in late_sources and it["at"] < send["started"])
+        yield from (
+            it["source"]
+            for it in self.records["subscribed"]
+            if it["source"] in late_sources and it["at"] < send["started"]
+        )
         yield from (source for source in destinations(send) if not self.may_be_removed(source, send))
 
     def removals_of(self, source, key):
@@ -75,9 +89,11 @@ class Checker:
 
     def may_be_removed(self, source, send):
         """G13: a purge removes no message that is sent after it has returned."""
-        return any(send["started"] < it["finished"] + (0 if it["is_confirmed"] else LATE_EFFECT_SECONDS)
-                   and self.completed.get((source, send["key"]), math.inf) > it["started"]
-                   for it in self.removals_of(source, send["key"]))
+        return any(
+            send["started"] < it["finished"] + (0 if it["is_confirmed"] else LATE_EFFECT_SECONDS)
+            and self.completed.get((source, send["key"]), math.inf) > it["started"]
+            for it in self.removals_of(source, send["key"])
+        )
 
     def lost(self):
         """G1, G2, G14, G15, G27, G28: each confirmed message is processed at each source, or rejected and then dead-lettered."""
@@ -105,7 +121,11 @@ class Checker:
 
         for it in self.records["delivered"]:
             for ack in acks.get((it["source"], it["uuid"]), ()):
-                if it["requested"] and it["requested"] > ack["at"] and (address(it) == address(ack) or not self.may_be_copied(it)):
+                if (
+                    it["requested"]
+                    and it["requested"] > ack["at"]
+                    and (address(it) == address(ack) or not self.may_be_copied(it))
+                ):
                     yield f"{it['source']} delivered {it['key']} to a receive from {it['requested'] - ack['at']:.3f} s after its acknowledgment"
                     break
 
@@ -118,8 +138,9 @@ class Checker:
         # An error is recorded after its cause.
         start = send["started"]
         end = delivery["at"] + LATE_EFFECT_SECONDS
-        return (any(it["name"] != FAULT_FREE and it["started"] < end and start < it["finished"] for it in self.records["period"])
-                or any(it["client"] == "rest" and start < it["at"] < end for it in self.records["error"]))
+        return any(
+            it["name"] != FAULT_FREE and it["started"] < end and start < it["finished"] for it in self.records["period"]
+        ) or any(it["client"] == "rest" and start < it["at"] < end for it in self.records["error"])
 
     def survived_removal(self):
         """G4, G13: a receive that starts after a cancellation or a purge has completed returns no message that preceded it."""
@@ -128,7 +149,11 @@ class Checker:
             if not send or send["outcome"] != "confirmed":
                 continue
 
-            ends = [it["finished"] for it in self.removals_of(source, key) if it["is_confirmed"] and send["finished"] < it["started"]]
+            ends = [
+                it["finished"]
+                for it in self.removals_of(source, key)
+                if it["is_confirmed"] and send["finished"] < it["started"]
+            ]
             if ends and any(it["requested"] > min(ends) for it in deliveries):
                 yield f"{source} delivered {key} after it was purged or canceled"
 
@@ -145,7 +170,11 @@ class Checker:
 
     def lease_lost_early(self):
         """G3: a consumer can acknowledge a message for as long as its lease lasts."""
-        return (f"{it['place']} rejected the acknowledgment of {it['id']} during its lease" for it in self.records["leased"] if it["lost_early"])
+        return (
+            f"{it['place']} rejected the acknowledgment of {it['id']} during its lease"
+            for it in self.records["leased"]
+            if it["lost_early"]
+        )
 
     def token_did_not_increase(self):
         """G5: a lease has a higher fencing token than any that was granted before it was requested."""
@@ -185,13 +214,17 @@ class Checker:
     def early(self):
         """G21, G27: no message is delivered before its delay has passed, and no tick before its time."""
         for it in self.records["delivered"]:
-            if (send := self.sends.get(it["key"])) and (seconds := send["started"] + send["delay"] - it["at"]) > EARLY_TOLERANCE_SECONDS:
+            if (send := self.sends.get(it["key"])) and (
+                seconds := send["started"] + send["delay"] - it["at"]
+            ) > EARLY_TOLERANCE_SECONDS:
                 yield f"{it['source']} delivered {it['key']} {seconds:.3f} s early"
 
     def missing_from_backup(self):
         """G31: a backup has each message that was confirmed before it began, and that was unsettled when it ended."""
         for number, backup in enumerate(self.records["backup"]):
-            contents = {(ORIGINS.get(source, source), key) for source, keys in backup["contents"].items() for key in keys}
+            contents = {
+                (ORIGINS.get(source, source), key) for source, keys in backup["contents"].items() for key in keys
+            }
             for source, send in self.required_in(backup):
                 flow = FLOWS[send["target"]]
                 # A dead letter may still be in its source.

@@ -36,15 +36,35 @@ class Flow:
     detours: tuple = ()
 
 
-STOCK = Flow("shop.stock", "rest", ("shop.stock/audit", "shop.restock"), is_topic=True, is_ordered=True,
-             filtered_sources=("shop.urgent",), late_sources=tuple(f"shop.stock/late-{number}" for number in range(3)))
+STOCK = Flow(
+    "shop.stock",
+    "rest",
+    ("shop.stock/audit", "shop.restock"),
+    is_topic=True,
+    is_ordered=True,
+    filtered_sources=("shop.urgent",),
+    late_sources=tuple(f"shop.stock/late-{number}" for number in range(3)),
+)
 # This queue is purged, and some of its messages are canceled or rescheduled. A purge clears keys, so it has none.
 DRAFTS = Flow("shop.drafts", "rest", ("shop.drafts",), is_keyed=False, has_delays=True)
 CONTINUOUS = [
     Flow("shop.orders", "python", ("shop.orders",), is_ordered=True, dead_letter_queue="shop.failed"),
     Flow("billing.invoices", "python", ("billing.invoices",), has_delays=True),
-    Flow("shop.events", "python", ("shop.events/analytics", "shop.events/notify", "billing.ledger"), is_topic=True, is_ordered=True),
-    Flow("billing.reminders", "typescript", ("billing.reminders",), is_keyed=False, has_delays=True, dead_letter_queue="billing.failed"),
+    Flow(
+        "shop.events",
+        "python",
+        ("shop.events/analytics", "shop.events/notify", "billing.ledger"),
+        is_topic=True,
+        is_ordered=True,
+    ),
+    Flow(
+        "billing.reminders",
+        "typescript",
+        ("billing.reminders",),
+        is_keyed=False,
+        has_delays=True,
+        dead_letter_queue="billing.failed",
+    ),
     Flow("billing.payments", "typescript", ("billing.payments",), is_ordered=True),
     Flow("shop-jobs.fifo", "aws", ("shop-jobs.fifo",), is_ordered=True),
     Flow("shop-shipments.fifo", "aws", ("shop-warehouse.fifo", "shop-tracking.fifo"), is_topic=True, is_ordered=True),
@@ -68,10 +88,22 @@ ORIGINS = {detour: flow.target for flow in CONTINUOUS for detour in flow.detours
 
 CONSUMERS = {
     "python": ["shop.orders", "shop.failed", "shop.events/analytics", "shop.reports", "billing.payments"],
-    "typescript": ["billing.invoices", "billing.ledger", "billing.reminders", "billing.failed", "billing.payments",
-                   "billing.archive", "billing.closing/books"],
+    "typescript": [
+        "billing.invoices",
+        "billing.ledger",
+        "billing.reminders",
+        "billing.failed",
+        "billing.payments",
+        "billing.archive",
+        "billing.closing/books",
+    ],
     "aws": ["shop-jobs.fifo", "shop-warehouse.fifo", "shop-tracking.fifo"],
-    "rest": [source for flow in CONTINUOUS if flow.client == "rest" for source in (*flow.sources, *flow.filtered_sources, *flow.detours)],
+    "rest": [
+        source
+        for flow in CONTINUOUS
+        if flow.client == "rest"
+        for source in (*flow.sources, *flow.filtered_sources, *flow.detours)
+    ],
     "webhook": ["shop.events/notify"],
 }
 
@@ -96,7 +128,12 @@ def create_teams(node, admin):
 def create_objects(shop, billing):
     """Creates the queues, topics and grants of each team, except those of the AWS client."""
     # Only a rejection should dead-letter a message, however many faults it meets.
-    unordered = {"lease_seconds": LEASE_SECONDS, "max_failures": 100, "backoff_min_seconds": 1, "backoff_max_seconds": 2}
+    unordered = {
+        "lease_seconds": LEASE_SECONDS,
+        "max_failures": 100,
+        "backoff_min_seconds": 1,
+        "backoff_max_seconds": 2,
+    }
     ordered = unordered | {"ordering": "group"}
     small = ordered | {"max_bytes": SMALL_QUEUE_BYTES}
     for team, path, body in [
@@ -109,14 +146,26 @@ def create_objects(shop, billing):
         (shop, "topics/shop.events/grants/billing", {"permissions": ["subscribe"]}),
         *((shop, f"queues/{name}", unordered) for name in [*ORIGINS, "shop.urgent", "shop.drafts"]),
         (shop, "queues/shop.picking", small),
-        (shop, "queues/shop.packing", ordered | {"max_failures": 2, "dead_letter_on_receive": True, "dead_letter_queue": "shop.unpacked"}),
+        (
+            shop,
+            "queues/shop.packing",
+            ordered | {"max_failures": 2, "dead_letter_on_receive": True, "dead_letter_queue": "shop.unpacked"},
+        ),
         (shop, "queues/shop.returns", unordered | {"max_failures": 3, "dead_letter_queue": "shop.refused"}),
-        (shop, "queues/shop.tenants", unordered | {"max_failures": 2, "ordering": "fair", "max_in_flight_per_group": 1}),
+        (
+            shop,
+            "queues/shop.tenants",
+            unordered | {"max_failures": 2, "ordering": "fair", "max_in_flight_per_group": 1},
+        ),
         (shop, "queues/shop.restock", small),
         (shop, "topics/shop.stock", {}),
         (shop, "topics/shop.stock/subscriptions/audit", ordered),
         (shop, "topics/shop.stock/subscriptions/restock", {"deliver_to": "shop.restock"}),
-        (shop, "topics/shop.stock/subscriptions/urgent", {"deliver_to": "shop.urgent", "filter_policy": '{"urgent": ["yes"]}'}),
+        (
+            shop,
+            "topics/shop.stock/subscriptions/urgent",
+            {"deliver_to": "shop.urgent", "filter_policy": '{"urgent": ["yes"]}'},
+        ),
         (billing, "queues/billing.failed", unordered),
         (billing, "queues/billing.reminders", unordered | {"dead_letter_queue": "billing.failed"}),
         (billing, "queues/billing.invoices", unordered),

@@ -47,7 +47,9 @@ def tick_key(target, timestamp):
 def key_of(message):
     """Returns the key of a message in the form that the API uses. All ticks of a schedule have the same body."""
     key = json.loads(message["body"])["key"]
-    return tick_key(key, datetime.fromisoformat(message["scheduled_at"]).timestamp()) if "scheduled_at" in message else key
+    return (
+        tick_key(key, datetime.fromisoformat(message["scheduled_at"]).timestamp()) if "scheduled_at" in message else key
+    )
 
 
 class History:
@@ -69,8 +71,15 @@ class History:
                 self._file.write(line)
 
     def add_delivery(self, source, message, requested, **fields):
-        self.add("delivered", source=source, uuid=message["uuid"], key=key_of(message), digest=digest(message["body"]),
-                 requested=requested, **fields)
+        self.add(
+            "delivered",
+            source=source,
+            uuid=message["uuid"],
+            key=key_of(message),
+            digest=digest(message["body"]),
+            requested=requested,
+            **fields,
+        )
         with self._lock:
             self.newest[source] = max(self.newest[source], json.loads(message["body"]).get("created", time.monotonic()))
 

@@ -49,8 +49,12 @@ class Application:
         self._listener = self._sandbox.cleanup.enter_context(socket.create_server(path, family=socket.AF_UNIX))
         self._listener.settimeout(TIMEOUT_SECONDS)
         self._command = [*installation.command(installation.directory / PROGRAMS[name]), path, *CONSUMERS[name]]
-        self._env = {"HOME": str(self._sandbox.directory), "TERTULIA_TOKEN": token, "TERTULIA_CA": str(nodes[0].ca_file),
-                     "TERTULIA_ENDPOINT": ",".join(node.url for node in nodes)}
+        self._env = {
+            "HOME": str(self._sandbox.directory),
+            "TERTULIA_TOKEN": token,
+            "TERTULIA_CA": str(nodes[0].ca_file),
+            "TERTULIA_ENDPOINT": ",".join(node.url for node in nodes),
+        }
         self._tags = itertools.count()
         self._results = {}
         # The uuids of the messages that have been delivered and not acknowledged, by receipt.
@@ -118,7 +122,11 @@ class Application:
         source = match[1].replace("/subscriptions/", "/")
         response = json.loads(event["text"])
         for result in response.get("settlements", response).get("results", []):
-            if result["action"] == "ack" and result["status"] == "done" and (uuid := self._leases.pop(result["receipt"], None)):
+            if (
+                result["action"] == "ack"
+                and result["status"] == "done"
+                and (uuid := self._leases.pop(result["receipt"], None))
+            ):
                 self._history.add("acked", source=source, uuid=uuid, at=event["at"])
         for message in response.get("messages", []):
             self._leases[message["receipt"]] = message["uuid"]

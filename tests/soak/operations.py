@@ -24,8 +24,12 @@ TIMEOUT_SECONDS = 240
 DISK_BYTES = 2048 * MIB
 # At this load, a node would take most of the run to fill one segment of the default size, and would never reclaim any.
 SEGMENT_BYTES = MIB
-MUST_BE_ZERO = ("tertulia_invariant_violations_total", "tertulia_task_panics_total", "tertulia_lost_messages",
-                "tertulia_store_repairs_total")
+MUST_BE_ZERO = (
+    "tertulia_invariant_violations_total",
+    "tertulia_task_panics_total",
+    "tertulia_lost_messages",
+    "tertulia_store_repairs_total",
+)
 
 
 def mount_ext4(sandbox):
@@ -67,7 +71,10 @@ class Deployment:
         settings = endpoint.settings | {"STORE__SEGMENT_BYTES": SEGMENT_BYTES}
         self._cluster = sandbox.cluster(**settings)
         initial = self._cluster.nodes
-        joining = settings | {"SECRET": self._cluster.settings["SECRET"], "CLUSTER__JOIN": f"127.0.0.1:{initial[0].peer_port}"}
+        joining = settings | {
+            "SECRET": self._cluster.settings["SECRET"],
+            "CLUSTER__JOIN": f"127.0.0.1:{initial[0].peer_port}",
+        }
         self._on_small_disk = sandbox.node(DATA_DIR=self._disk / "data", **joining)
         self.nodes = [*initial, self._on_small_disk, sandbox.node(**joining)]
         for node in self.nodes:
@@ -89,11 +96,15 @@ class Deployment:
 
     def wait(self, description, condition, timeout=TIMEOUT_SECONDS):
         """Waits as `wait_until` does, but fails as soon as a node or a client has crashed."""
+
         def is_met():
             for it in *self._running, *self.workload.applications:
-                assert it.process.poll() is None, f"{it.name} exited with {it.process.returncode}:\n{self._sandbox.log(it.name)[-2000:]}"
+                assert it.process.poll() is None, (
+                    f"{it.name} exited with {it.process.returncode}:\n{self._sandbox.log(it.name)[-2000:]}"
+                )
             assert not self.workload.crashes, self.workload.crashes[0]
             return condition()
+
         wait_until(description, is_met, timeout, interval=0.5)
 
     def run_until(self, deadline):
@@ -101,11 +112,15 @@ class Deployment:
 
     def _wait_for_deliveries(self):
         now = time.monotonic()
-        self.wait(lambda: f"{self.workload.stalled_sources(now)} deliver new messages", lambda: not self.workload.stalled_sources(now))
+        self.wait(
+            lambda: f"{self.workload.stalled_sources(now)} deliver new messages",
+            lambda: not self.workload.stalled_sources(now),
+        )
 
     def wait_for_recovery(self):
         def problems():
             return status(self.nodes[0]).get("problems")
+
         self.wait(lambda: f"the cluster has no problems: {problems()}", lambda: not problems())
         self._wait_for_deliveries()
 
@@ -121,7 +136,11 @@ class Deployment:
 
     def _check_counters(self, node):
         """A restart resets the counters, so this precedes each one."""
-        raised = {series: value for series, value in node.metrics("alice").items() if value and series.startswith(MUST_BE_ZERO)}
+        raised = {
+            series: value
+            for series, value in node.metrics("alice").items()
+            if value and series.startswith(MUST_BE_ZERO)
+        }
         assert not raised, f"{node.name} reports {raised}"
 
     @contextlib.contextmanager
@@ -218,8 +237,11 @@ class Deployment:
             time.sleep(2)  # A listing is expensive.
             left = list_keys(self._admin)
             return sum(map(len, left.values())) < fewest
+
         while fewest:
-            self.wait(lambda: f"the cluster drains: { {source: keys[:3] for source, keys in left.items()} }", has_decreased)
+            self.wait(
+                lambda: f"the cluster drains: { {source: keys[:3] for source, keys in left.items()} }", has_decreased
+            )
             fewest = sum(map(len, left.values()))
 
     def restore_backups(self):

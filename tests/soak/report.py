@@ -13,8 +13,12 @@ from .history import FAULT_FREE
 
 GROWTH_MAX = 0.2
 PLOT_POINTS = 120
-PANELS = {"memory": "Resident memory, MiB", "disk": "Disk space of the store, MiB",
-          "CPU": "CPU time of all nodes per message sent, ms", "latency": "Latency, ms"}
+PANELS = {
+    "memory": "Resident memory, MiB",
+    "disk": "Disk space of the store, MiB",
+    "CPU": "CPU time of all nodes per message sent, ms",
+    "latency": "Latency, ms",
+}
 COLORS = ["#3b6ea5", "#d1752b", "#3f9050", "#b8403e", "#8062a8", "#7a5c4f", "#777777"]
 WIDTH = 1100
 LEFT = 70
@@ -44,8 +48,12 @@ class Measurements:
         # A latency counts when it ends, so that a fault does not affect the period before it.
         self._sends = Series((it["finished"], it["finished"] - it["started"]) for it in sends)
         # The time from the start of a send, or the end of its delay, until a handler first runs.
-        self._deliveries = Series((at, at - it["started"] - it["delay"]) for it in sends
-                                  for source in flows[it["target"]].sources if (at := checker.first_handled.get((source, it["key"]))))
+        self._deliveries = Series(
+            (at, at - it["started"] - it["delay"])
+            for it in sends
+            for source in flows[it["target"]].sources
+            if (at := checker.first_handled.get((source, it["key"])))
+        )
 
     def between(self, start, end):
         """Returns the values for an interval, by panel and name."""
@@ -93,24 +101,31 @@ def plot(measurements):
 
     def x_of(at):
         return LEFT + (RIGHT - LEFT) * (at - start) / (end - start)
+
     lines = collections.defaultdict(dict)
     for since, until in itertools.pairwise(start + (end - start) * step / count for step in range(count + 1)):
         for (panel, name), value in measurements.between(since, until).items():
             lines[panel].setdefault(name, []).append((x_of((since + until) / 2), value))
-    parts = [f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" font-family="sans-serif" font-size="11">',
-             '<rect width="100%" height="100%" fill="white"/>']
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" font-family="sans-serif" font-size="11">',
+        '<rect width="100%" height="100%" fill="white"/>',
+    ]
     label_x = 0
     for it in measurements.periods:
         x = x_of(it["started"])
         color = "#e2f2e2" if it["name"] == FAULT_FREE else "#fbe6e3"
         label_x = max(x + 9, label_x + 11)
-        parts += [f'<rect x="{x:.1f}" y="{TOP - 20}" width="{x_of(it["finished"]) - x:.1f}" height="{height - TOP - 30}" '
-                  f'fill="{color}" stroke="white"/>',
-                  f'<text transform="translate({label_x:.1f} {TOP - 24}) rotate(-90)">{it["name"]}</text>']
+        parts += [
+            f'<rect x="{x:.1f}" y="{TOP - 20}" width="{x_of(it["finished"]) - x:.1f}" height="{height - TOP - 30}" '
+            f'fill="{color}" stroke="white"/>',
+            f'<text transform="translate({label_x:.1f} {TOP - 24}) rotate(-90)">{it["name"]}</text>',
+        ]
     for index, panel in enumerate(PANELS):
         parts += plot_panel(panel, lines[panel], TOP + index * PANEL_HEIGHT)
     for minute in range(0, int(end - start) // 60 + 1, math.ceil((end - start) / 60 / 15)):
-        parts.append(f'<text x="{x_of(start + 60 * minute):.1f}" y="{height - 30}" text-anchor="middle">{minute} min</text>')
+        parts.append(
+            f'<text x="{x_of(start + 60 * minute):.1f}" y="{height - 30}" text-anchor="middle">{minute} min</text>'
+        )
     return "\n".join([*parts, "</svg>\n"])
 
 
@@ -118,7 +133,7 @@ def plot_panel(panel, lines, top):
     highest = max((value for points in lines.values() for _, value in points), default=1)
     if panel == "latency":
         # A failover is several orders of magnitude slower than a normal request.
-        ticks = [10 ** power for power in range(max(1, math.ceil(math.log10(highest))) + 1)]
+        ticks = [10**power for power in range(max(1, math.ceil(math.log10(highest))) + 1)]
     else:
         magnitude = 10 ** math.floor(math.log10(highest / 4))
         step = math.ceil(highest / 4 / magnitude) * magnitude
@@ -127,6 +142,7 @@ def plot_panel(panel, lines, top):
     def y_of(value):
         share = math.log(max(value, 1), ticks[-1]) if panel == "latency" else value / ticks[-1]
         return top + PLOT_HEIGHT * (1 - share)
+
     yield f'<text x="{LEFT}" y="{top - 7}" font-size="13" font-weight="bold">{PANELS[panel]}</text>'
     for tick in ticks:
         yield f'<path d="M{LEFT} {y_of(tick):.1f}H{RIGHT}" stroke="#cccccc"/>'

@@ -28,8 +28,12 @@ PADDING_BYTES = (0, 100, 2_000)
 DELAYS_SECONDS = (0, 0, 0, 2, 5)
 # What a consumer does with a message, and how often.
 ACTIONS = {"ack": 86, "extend": 4, "failed": 4, "requeue": 2, "postpone": 2, "poison": 1, "abandon": 1}
-RELEASES = {"failed": {"outcome": "failed"}, "requeue": {"outcome": "requeue"}, "poison": {"outcome": "poison"},
-            "postpone": {"outcome": "requeue", "delay_seconds": 1}}
+RELEASES = {
+    "failed": {"outcome": "failed"},
+    "requeue": {"outcome": "requeue"},
+    "poison": {"outcome": "poison"},
+    "postpone": {"outcome": "requeue", "delay_seconds": 1},
+}
 # The queues whose dead letters have a consumer.
 MAY_POISON = ("shop.returns", "shop.tenants")
 ORDERED = ("shop.picking", "shop.packing", *STOCK.sources)
@@ -65,7 +69,9 @@ class Connection:
         self._client = self._connect()
 
     def _connect(self):
-        return Client(next(self._ports), self._ca_file, f"Bearer {self._token}", keep_alive=True, timeout=TIMEOUT_SECONDS)
+        return Client(
+            next(self._ports), self._ca_file, f"Bearer {self._token}", keep_alive=True, timeout=TIMEOUT_SECONDS
+        )
 
     def call(self, method, path, body=None, headers=(), tolerated=()):
         """Makes one attempt. Returns None if there is no response. A status in `tolerated` is not an error."""
@@ -116,7 +122,12 @@ class Lease:
     @property
     def copy(self):
         """The fields that identify the message in the history."""
-        return {"source": ORIGINS.get(self.place, self.place), "uuid": self.message["uuid"], "place": self.place, "id": self.message["id"]}
+        return {
+            "source": ORIGINS.get(self.place, self.place),
+            "uuid": self.message["uuid"],
+            "place": self.place,
+            "id": self.message["id"],
+        }
 
     def start_settling(self):
         self.settled_at = min(self.settled_at, time.monotonic())
@@ -166,7 +177,9 @@ class RestApplication:
             messages = [message | {"dedup_id": record["key"]} for message, record in zip(messages, records)]
 
         for attempts in itertools.count(1):
-            response = connection.call("POST", f"{path_of(flow.target, flow.is_topic)}/messages", {"messages": messages}, headers)
+            response = connection.call(
+                "POST", f"{path_of(flow.target, flow.is_topic)}/messages", {"messages": messages}, headers
+            )
             results = send_results(response, len(messages))
             if not flow.is_keyed or all(it["outcome"] == "confirmed" for it in results):
                 return results, attempts
@@ -186,8 +199,14 @@ class RestApplication:
         """Cancels the draft with this key, or purges all of them. A purge that gets 202 has not completed."""
         started = time.monotonic()
         response = connection.call("DELETE", path, tolerated=(404, 409))
-        self._history.add("removed", source=DRAFTS.target, key=key, started=started, finished=time.monotonic(),
-                          is_confirmed=response is not None and response.status in (200, 204))
+        self._history.add(
+            "removed",
+            source=DRAFTS.target,
+            key=key,
+            started=started,
+            finished=time.monotonic(),
+            is_confirmed=response is not None and response.status in (200, 204),
+        )
 
     def administer(self, start_consumer):
         connection = self._connect()
@@ -200,7 +219,11 @@ class RestApplication:
                 self._remove(connection, f"{path_of(DRAFTS.target)}/messages", key=None)
             elif draw < 0.15 and late_sources:
                 source = late_sources.pop()
-                connection.insist("PUT", path_of(source), {"lease_seconds": LEASE_SECONDS, "max_failures": 0, "backoff_max_seconds": 2})
+                connection.insist(
+                    "PUT",
+                    path_of(source),
+                    {"lease_seconds": LEASE_SECONDS, "max_failures": 0, "backoff_max_seconds": 2},
+                )
                 self._history.add("subscribed", source=source)
                 start_consumer(source)
             else:
@@ -215,7 +238,11 @@ class RestApplication:
         carried = []
 
         while not self._closed.is_set():
-            request = {"max_messages": generator.choice([1, 10, 30]), "wait_seconds": WAIT_SECONDS, "from": "dead" if from_dead else "ready"}
+            request = {
+                "max_messages": generator.choice([1, 10, 30]),
+                "wait_seconds": WAIT_SECONDS,
+                "from": "dead" if from_dead else "ready",
+            }
             # If an acknowledgment is carried, the consumer cannot wait for it before it handles the next message of the group.
             may_carry = generator.random() < 0.3
             if place in ORDERED and not may_carry:
@@ -257,9 +284,13 @@ class RestApplication:
             else:
                 self._acknowledge(connection, lease)
 
-        leases = [Lease(place, message, requested, at, expiry(requested, message)) for message in body.get("messages", [])]
+        leases = [
+            Lease(place, message, requested, at, expiry(requested, message)) for message in body.get("messages", [])
+        ]
         for lease in leases:
-            self._history.add_delivery(lease.copy["source"], lease.message, requested, at=at, place=place, id=lease.message["id"])
+            self._history.add_delivery(
+                lease.copy["source"], lease.message, requested, at=at, place=place, id=lease.message["id"]
+            )
         return leases
 
     def _handle_all(self, connection, leases, generator, may_poison):
@@ -272,7 +303,10 @@ class RestApplication:
                 continue
 
             [action] = generator.choices(list(ACTIONS), ACTIONS.values())
-            if not self._handle(connection, lease, "failed" if action == "poison" and not may_poison else action) and lease.place in ORDERED:
+            if (
+                not self._handle(connection, lease, "failed" if action == "poison" and not may_poison else action)
+                and lease.place in ORDERED
+            ):
                 blocked.add(group)
 
     def _handle(self, connection, lease, action):
@@ -317,8 +351,16 @@ class RestApplication:
         self._record_lease(lease, lost_early=not is_done and time.monotonic() < lease.expires)
 
     def _record_lease(self, lease, lost_early=False):
-        self._history.add("leased", place=lease.place, id=lease.message["id"], token=lease.message["fencing_token"],
-                          requested=lease.requested, at=lease.at, held_until=min(lease.expires, lease.settled_at), lost_early=lost_early)
+        self._history.add(
+            "leased",
+            place=lease.place,
+            id=lease.message["id"],
+            token=lease.message["fencing_token"],
+            requested=lease.requested,
+            at=lease.at,
+            held_until=min(lease.expires, lease.settled_at),
+            lost_early=lost_early,
+        )
 
 
 def new_message(flow, key, group, generator):
@@ -328,17 +370,34 @@ def new_message(flow, key, group, generator):
     delay = generator.choice(DELAYS_SECONDS) if flow.has_delays else 0
     body = json.dumps({"key": key, "created": created, "padding": "x" * generator.choice(PADDING_BYTES)})
 
-    message = {"body": body, "group_id": group, "delay_seconds": delay, "priority": generator.choice([0, 0, 0, 1, 2]),
-               "attributes": {"urgent": "yes" if is_urgent else "no"}}
-    return message, {"target": flow.target, "key": key, "digest": digest(body), "action": "process", "started": created,
-                     "group": group if flow.is_ordered else None, "delay": delay, "is_urgent": is_urgent}
+    message = {
+        "body": body,
+        "group_id": group,
+        "delay_seconds": delay,
+        "priority": generator.choice([0, 0, 0, 1, 2]),
+        "attributes": {"urgent": "yes" if is_urgent else "no"},
+    }
+    return message, {
+        "target": flow.target,
+        "key": key,
+        "digest": digest(body),
+        "action": "process",
+        "started": created,
+        "group": group if flow.is_ordered else None,
+        "delay": delay,
+        "is_urgent": is_urgent,
+    }
 
 
 def send_results(response, count):
     """Returns the outcome and the id of each message in one attempt."""
     if response is not None and response.status == 201:
         outcomes = {"stored": "confirmed", "duplicate": "confirmed", "failed": "not_stored"}
-        return [{"outcome": outcomes.get(it["status"], "unknown"), "id": it.get("id")} for it in response.json["results"]]
+        return [
+            {"outcome": outcomes.get(it["status"], "unknown"), "id": it.get("id")} for it in response.json["results"]
+        ]
 
-    is_rejected = response is not None and (response.status < 500 or (response.json or {}).get("outcome") == "not_stored")
+    is_rejected = response is not None and (
+        response.status < 500 or (response.json or {}).get("outcome") == "not_stored"
+    )
     return [{"outcome": "not_stored" if is_rejected else "unknown", "id": None}] * count

@@ -57,6 +57,7 @@ class Workload:
                 work(*arguments)
             except Exception:
                 self.crashes.append(traceback.format_exc())
+
         thread = threading.Thread(target=run, daemon=True)
         thread.start()
         return thread
@@ -76,16 +77,25 @@ class Workload:
         aws = AwsApplication(first, keys["aws"], self._balancer.url, self._history)
         aws.create_objects()
         self._consumers = [self.start_thread(aws.consume, source, self._closed) for source in flows.CONSUMERS["aws"]]
-        self.applications = [libraries.Application(name, installation, self._nodes, keys[name]["secret"], self._history, self.start_thread)
-                             for name in libraries.PROGRAMS]
+        self.applications = [
+            libraries.Application(
+                name, installation, self._nodes, keys[name]["secret"], self._history, self.start_thread
+            )
+            for name in libraries.PROGRAMS
+        ]
         clients = {"aws": aws} | {it.name: it for it in self.applications}
-        self._producers = [self.start_thread(self._produce, clients[flow.client], flow, index)
-                           for flow in flows.CONTINUOUS if flow.client in clients for index in range(PRODUCERS_PER_FLOW)]
+        self._producers = [
+            self.start_thread(self._produce, clients[flow.client], flow, index)
+            for flow in flows.CONTINUOUS
+            if flow.client in clients
+            for index in range(PRODUCERS_PER_FLOW)
+        ]
         self._start_rest_application(keys["rest"]["secret"])
 
     def _start_rest_application(self, token):
         def start_consumer(place, **options):
             self._consumers.append(self.start_thread(functools.partial(rest.consume, place, **options)))
+
         rest = RestApplication(self._nodes, token, self._history, self._sends_stopped, self._closed)
 
         # Two consumers compete for the messages of each flow's own sources.
@@ -94,8 +104,11 @@ class Workload:
             start_consumer(place)
         start_consumer("shop.tenants", from_dead=True)
 
-        self._producers += [self.start_thread(rest.produce, flow, index, self._interval)
-                            for flow in rest_flows for index in range(PRODUCERS_PER_FLOW)]
+        self._producers += [
+            self.start_thread(rest.produce, flow, index, self._interval)
+            for flow in rest_flows
+            for index in range(PRODUCERS_PER_FLOW)
+        ]
         self._producers.append(self.start_thread(rest.administer, start_consumer))
 
     def redeploy(self):
@@ -155,7 +168,10 @@ class Workload:
     def _fill_backlog(self, count):
         generator = random.Random(0)
         flow = flows.BACKLOG
-        made = [new_message(flow, f"{flow.target}/{number}", str(number % BACKLOG_GROUPS), generator) for number in range(count)]
+        made = [
+            new_message(flow, f"{flow.target}/{number}", str(number % BACKLOG_GROUPS), generator)
+            for number in range(count)
+        ]
         messages = [{"body": body, "dedup_id": record["key"], "group_id": record["group"]} for body, record in made]
         send(api(self._nodes[0], "billing"), flows.path_of(flow.target), messages)
         for _, record in made:
@@ -180,14 +196,25 @@ class Workload:
             last_required = time.time() - 60
             self._call_schedule(flow, "PATCH", {"paused": True})
             for tick in range(math.ceil((requested - 1) / 60) * 60, math.ceil(time.time() + 1), 60):
-                self._history.add("sent", target=flow.target, key=tick_key(flow.target, tick), digest=digest(body), action="process",
-                                  group=None, delay=0, started=tick + offset, finished=None,
-                                  outcome="confirmed" if created + 1 < tick <= last_required else "unknown")
+                self._history.add(
+                    "sent",
+                    target=flow.target,
+                    key=tick_key(flow.target, tick),
+                    digest=digest(body),
+                    action="process",
+                    group=None,
+                    delay=0,
+                    started=tick + offset,
+                    finished=None,
+                    outcome="confirmed" if created + 1 < tick <= last_required else "unknown",
+                )
 
     def _create_webhook(self):
         [source] = flows.CONSUMERS["webhook"]
         self._endpoint.responders["/"] = lambda request: self._handle_webhook(source, request)
-        api(self._nodes[0], "shop")("PUT", f"{flows.path_of(source)}/push", {"url": self._endpoint.url(), "secret": self._webhook_secret})
+        api(self._nodes[0], "shop")(
+            "PUT", f"{flows.path_of(source)}/push", {"url": self._endpoint.url(), "secret": self._webhook_secret}
+        )
 
     def _handle_webhook(self, source, request):
         # The endpoint would otherwise keep every request.
@@ -208,9 +235,20 @@ class Workload:
 def new_message(flow, key, group, generator):
     """Returns a body, and the fields of its `sent` record that are known before the send."""
     reject_share = REJECT_SHARE if flow.dead_letter_queue else 0
-    [action] = generator.choices(["retry", "reject", "process"], [RETRY_SHARE, reject_share, 1 - RETRY_SHARE - reject_share])
+    [action] = generator.choices(
+        ["retry", "reject", "process"], [RETRY_SHARE, reject_share, 1 - RETRY_SHARE - reject_share]
+    )
     [padding_bytes] = generator.choices(PADDING_BYTES, PADDING_WEIGHTS)
     created = time.monotonic()
-    body = json.dumps({"key": key, "action": action, "created": created, "padding": generator.randbytes(padding_bytes // 2).hex()})
-    return body, {"target": flow.target, "key": key, "digest": digest(body), "action": action, "started": created,
-                  "group": group if flow.is_ordered else None, "delay": generator.choice(DELAYS_SECONDS) if flow.has_delays else 0}
+    body = json.dumps(
+        {"key": key, "action": action, "created": created, "padding": generator.randbytes(padding_bytes // 2).hex()}
+    )
+    return body, {
+        "target": flow.target,
+        "key": key,
+        "digest": digest(body),
+        "action": action,
+        "started": created,
+        "group": group if flow.is_ordered else None,
+        "delay": generator.choice(DELAYS_SECONDS) if flow.has_delays else 0,
+    }

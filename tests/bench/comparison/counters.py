@@ -7,8 +7,11 @@ import time
 import warnings
 
 # The field of the report that each event adds to.
-EVENTS = {"syscalls:sys_enter_fsync": "fsyncs", "syscalls:sys_enter_fdatasync": "fsyncs",
-          "context-switches": "context_switches"}
+EVENTS = {
+    "syscalls:sys_enter_fsync": "fsyncs",
+    "syscalls:sys_enter_fdatasync": "fsyncs",
+    "context-switches": "context_switches",
+}
 EXIT_TIMEOUT_SECONDS = 30
 
 
@@ -20,11 +23,21 @@ class Counters:
 
     def __enter__(self):
         if self._pids:
-            command = ["perf", "stat", "--field-separator=;", "--delay=-1", "--control=fd:0,1",
-                       "--event", ",".join(EVENTS), "--pid", ",".join(map(str, self._pids))]
+            command = [
+                "perf",
+                "stat",
+                "--field-separator=;",
+                "--delay=-1",
+                "--control=fd:0,1",
+                "--event",
+                ",".join(EVENTS),
+                "--pid",
+                ",".join(map(str, self._pids)),
+            ]
             try:
-                self._perf = subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-                                              stderr=subprocess.PIPE)
+                self._perf = subprocess.Popen(
+                    command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+                )
             except FileNotFoundError:
                 warnings.warn("install perf to count fsyncs and context switches", stacklevel=2)
         # Waits until perf has attached.

@@ -25,6 +25,7 @@ async def tertulia_client(options, on_delivery):
 
     async def handle(message):
         on_delivery(message.body)
+
     token, stop = os.environ["TERTULIA_BENCH_TOKEN"], asyncio.Event()
     async with await tertulia.connect_async(options.endpoint, token=token, ca=options.ca) as client:
         await client.ensure_queue(options.queue)
@@ -42,10 +43,13 @@ async def aio_pika_client(options, on_delivery):
     async def handle(message):
         on_delivery(message.body)
         await message.ack()
+
     url = f"{'amqps' if options.ca else 'amqp'}://guest:guest@{options.endpoint[0]}/"
     context = options.ca and ssl.create_default_context(cafile=options.ca)
-    async with (await aio_pika.connect(url, ssl_context=context) as publishing,
-                await aio_pika.connect(url, ssl_context=context) as consuming):
+    async with (
+        await aio_pika.connect(url, ssl_context=context) as publishing,
+        await aio_pika.connect(url, ssl_context=context) as consuming,
+    ):
         exchange = (await publishing.channel(publisher_confirms=True)).default_exchange
         channel = await consuming.channel()
         await channel.set_qos(prefetch_count=PREFETCH)
@@ -104,10 +108,12 @@ async def measure(ledger, options):
     confirmed, latencies = await ledger.observe(options.seconds)
     print("measured", file=sys.stderr)
     messages = min(confirmed, len(latencies))
-    return {"messages_per_second": messages / (time.monotonic() - started),
-            "broker_cpu_us": (cpu_seconds(options.pid) - broker_cpu) * 1e6 / messages,
-            "client_cpu_us": (time.process_time() - client_cpu) * 1e6 / messages,
-            "deliveries": {"p50_ms": statistics.median(latencies) * 1e3}}
+    return {
+        "messages_per_second": messages / (time.monotonic() - started),
+        "broker_cpu_us": (cpu_seconds(options.pid) - broker_cpu) * 1e6 / messages,
+        "client_cpu_us": (time.process_time() - client_cpu) * 1e6 / messages,
+        "deliveries": {"p50_ms": statistics.median(latencies) * 1e3},
+    }
 
 
 async def run(options):
@@ -120,8 +126,18 @@ async def run(options):
         deadline = time.monotonic() + DRAIN_TIMEOUT_SECONDS
         while ledger.sent_at and time.monotonic() < deadline:
             await asyncio.sleep(0.02)
-    print(json.dumps(report | {"confirmed": ledger.confirmed, "lost": len(ledger.sent_at), "duplicates": ledger.duplicates,
-                               "corrupt": ledger.corrupt, "errors": {}}))
+    print(
+        json.dumps(
+            report
+            | {
+                "confirmed": ledger.confirmed,
+                "lost": len(ledger.sent_at),
+                "duplicates": ledger.duplicates,
+                "corrupt": ledger.corrupt,
+                "errors": {},
+            }
+        )
+    )
     assert not ledger.sent_at and not ledger.corrupt, "messages were lost or corrupted"
 
 

@@ -50,21 +50,55 @@ def throughput_tables(results):
     pairs = [(build, baseline) for baseline in titles if baseline in names for build in builds(results)]
     rates, costs = [], []
     for key, runs in results["runs"].items():
+
         def medians(*path, **style):
             return [number(median(runs[name], *path), **style) for name in names]
+
         workload = WORKLOADS[key]
         latencies = ", ".join(medians("deliveries", "p50_ms", unit=" ms"))
-        rates.append([workload.label, *medians("messages_per_second"), *(ratio(workload, runs, *pair) for pair in pairs),
-                      str(workload.target or "-"), latencies if "ms" in latencies else "-"])
-        cells = [medians("broker_cpu_us", unit=" µs"), medians("fsyncs", decimals=3), medians("context_switches", decimals=2),
-                 medians("client_cpu_us", unit=" µs"), [spread(runs[name]) for name in names]]
+        rates.append(
+            [
+                workload.label,
+                *medians("messages_per_second"),
+                *(ratio(workload, runs, *pair) for pair in pairs),
+                str(workload.target or "-"),
+                latencies if "ms" in latencies else "-",
+            ]
+        )
+        cells = [
+            medians("broker_cpu_us", unit=" µs"),
+            medians("fsyncs", decimals=3),
+            medians("context_switches", decimals=2),
+            medians("client_cpu_us", unit=" µs"),
+            [spread(runs[name]) for name in names],
+        ]
         costs.append([workload.label, *map(", ".join, cells)])
     order = f"({', '.join(names)})"
     ratio_headers = [titles[baseline] + (f", {build}" if len(builds(results)) > 1 else "") for build, baseline in pairs]
-    return (table(["Workload", *(f"{name}, messages/s" for name in names), *ratio_headers, "Target",
-                   f"Median end-to-end latency {order}"], rates) + "\n"
-            + table(["Workload", f"Broker CPU per message {order}", "Fsyncs per message", "Context switches per message",
-                     "Client CPU per message", "Range of the runs"], costs))
+    return (
+        table(
+            [
+                "Workload",
+                *(f"{name}, messages/s" for name in names),
+                *ratio_headers,
+                "Target",
+                f"Median end-to-end latency {order}",
+            ],
+            rates,
+        )
+        + "\n"
+        + table(
+            [
+                "Workload",
+                f"Broker CPU per message {order}",
+                "Fsyncs per message",
+                "Context switches per message",
+                "Client CPU per message",
+                "Range of the runs",
+            ],
+            costs,
+        )
+    )
 
 
 def spread(reports):
@@ -75,17 +109,41 @@ def spread(reports):
 
 def failover_table(results):
     fields = [("sends", "longest_gap_ms"), ("deliveries", "longest_gap_ms"), ("sends", "max_ms")]
-    rows = [[FAULT_LABELS[fault], name, *(number(median(reports, *field), " ms") for field in fields),
-             str(sum(map(error_count, reports))), str(sum(report["duplicates"] for report in reports))]
-            for fault, runs in results["runs"].items() for name, reports in runs.items()]
-    return table(["Fault", "Broker", "Longest gap in sends", "Longest gap in deliveries", "Slowest send", "Failed requests",
-                  "Duplicates"], rows)
+    rows = [
+        [
+            FAULT_LABELS[fault],
+            name,
+            *(number(median(reports, *field), " ms") for field in fields),
+            str(sum(map(error_count, reports))),
+            str(sum(report["duplicates"] for report in reports)),
+        ]
+        for fault, runs in results["runs"].items()
+        for name, reports in runs.items()
+    ]
+    return table(
+        [
+            "Fault",
+            "Broker",
+            "Longest gap in sends",
+            "Longest gap in deliveries",
+            "Slowest send",
+            "Failed requests",
+            "Duplicates",
+        ],
+        rows,
+    )
 
 
 def scaling_table(results):
     names = list(results["brokers"])
-    rows = [[size, *(number(median(runs[name], "broker_cpu_us"), " µs") for name in names),
-             *(number(median(runs[name], "messages_per_second")) for name in names)] for size, runs in results["runs"].items()]
+    rows = [
+        [
+            size,
+            *(number(median(runs[name], "broker_cpu_us"), " µs") for name in names),
+            *(number(median(runs[name], "messages_per_second")) for name in names),
+        ]
+        for size, runs in results["runs"].items()
+    ]
     return table(["Nodes", *(f"{name}, {unit}" for unit in ("CPU per message", "messages/s") for name in names)], rows)
 
 
@@ -99,46 +157,75 @@ def summary(results):
     for name, version in results["brokers"].items():
         # Some rows share RabbitMQ's runs.
         reports = {report["queue"]: report for runs in results["runs"].values() for report in runs[name]}.values()
+
         def total(field):
             return sum(report[field] for report in reports)
+
         others = [report for row, runs in results["runs"].items() if row != "separate-acks" for report in runs[name]]
         acks = ", with separate acknowledgment requests" if any(it.get("separate_acks") for it in others) else ""
-        lines.append(f"- {name}: {version}{acks}. Of {total('confirmed'):,} confirmed messages, {total('lost')} were lost and "
-                     f"{total('duplicates')} were duplicated. {sum(map(error_count, reports))} requests failed.")
+        lines.append(
+            f"- {name}: {version}{acks}. Of {total('confirmed'):,} confirmed messages, {total('lost')} were lost and "
+            f"{total('duplicates')} were duplicated. {sum(map(error_count, reports))} requests failed."
+        )
     return "\n".join(lines) + "\n"
 
 
 def chart(title, results, label, path, unit=""):
     """Returns a bar chart of the field at `path`, with a pair of bars for each row that has no fixed rate."""
     series = dict(zip(COLORS, [builds(results)[-1], RABBITMQ]))
-    rows = {label(key): {broker: median(runs[name], *path) for broker, name in series.items()}
-            for key, runs in results["runs"].items() if not (key in WORKLOADS and WORKLOADS[key].has_fixed_rate)}
+    rows = {
+        label(key): {broker: median(runs[name], *path) for broker, name in series.items()}
+        for key, runs in results["runs"].items()
+        if not (key in WORKLOADS and WORKLOADS[key].has_fixed_rate)
+    }
     left = 30 + 7 * max(map(len, rows), default=0)
     scale = 400 / max((value for values in rows.values() for value in values.values()), default=1)
     shapes = [f'<text x="16" y="26" font-weight="bold">{escape(title)}</text>']
     for n, (broker, color) in enumerate(COLORS.items()):
-        shapes.append(f'<rect x="{left + 100 * n}" y="40" width="12" height="12" fill="{color}"/>'
-                      f'<text x="{left + 100 * n + 18}" y="51">{broker}</text>')
+        shapes.append(
+            f'<rect x="{left + 100 * n}" y="40" width="12" height="12" fill="{color}"/>'
+            f'<text x="{left + 100 * n + 18}" y="51">{broker}</text>'
+        )
     for row, (text, values) in enumerate(rows.items()):
         top = 66 + 42 * row
         shapes.append(f'<text x="{left - 10}" y="{top + 20}" text-anchor="end">{escape(text)}</text>')
         for n, (broker, value) in enumerate(values.items()):
             y, width = top + 16 * n, max(1, round(value * scale))
-            shapes.append(f'<rect x="{left}" y="{y}" width="{width}" height="15" fill="{COLORS[broker]}"/>'
-                          f'<text x="{left + width + 6}" y="{y + 12}">{number(value, unit)}</text>')
-    return (f'<svg xmlns="http://www.w3.org/2000/svg" width="{left + 490}" height="{72 + 42 * len(rows)}" '
-            'font-family="sans-serif" font-size="13">\n<rect width="100%" height="100%" fill="white"/>\n'
-            + "\n".join(shapes) + "\n</svg>\n")
+            shapes.append(
+                f'<rect x="{left}" y="{y}" width="{width}" height="15" fill="{COLORS[broker]}"/>'
+                f'<text x="{left + width + 6}" y="{y + 12}">{number(value, unit)}</text>'
+            )
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{left + 490}" height="{72 + 42 * len(rows)}" '
+        'font-family="sans-serif" font-size="13">\n<rect width="100%" height="100%" fill="white"/>\n'
+        + "\n".join(shapes)
+        + "\n</svg>\n"
+    )
 
 
 # For each part: the function that formats its tables, then the chart's title, row labels, field and unit.
 FORMATS = {
-    "throughput": (throughput_tables, "Messages per second: three nodes, fsync on a majority, 1 KiB messages unless noted",
-                   lambda key: WORKLOADS[key].label, ["messages_per_second"], ""),
-    "failover": (failover_table, "Longest gap in deliveries when the queue's node fails",
-                 FAULT_LABELS.get, ["deliveries", "longest_gap_ms"], " ms"),
-    "scaling": (scaling_table, "CPU time of all nodes per message, end to end",
-                lambda size: "1 node" if size == "1" else f"{size} nodes", ["broker_cpu_us"], " µs"),
+    "throughput": (
+        throughput_tables,
+        "Messages per second: three nodes, fsync on a majority, 1 KiB messages unless noted",
+        lambda key: WORKLOADS[key].label,
+        ["messages_per_second"],
+        "",
+    ),
+    "failover": (
+        failover_table,
+        "Longest gap in deliveries when the queue's node fails",
+        FAULT_LABELS.get,
+        ["deliveries", "longest_gap_ms"],
+        " ms",
+    ),
+    "scaling": (
+        scaling_table,
+        "CPU time of all nodes per message, end to end",
+        lambda size: "1 node" if size == "1" else f"{size} nodes",
+        ["broker_cpu_us"],
+        " µs",
+    ),
 }
 
 

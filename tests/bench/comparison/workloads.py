@@ -28,9 +28,15 @@ _64_KIB = "--size 65536 --in-flight 32 --consumers 3 --backlog 1000"
 
 WORKLOADS = {
     "receive-one": Workload("Send, receive one, acknowledge one", 1.2, _RECEIVE_ONE, f"--protocol amqp {_SINGLE_ACKS}"),
-    "separate-acks": Workload("Send, receive one, acknowledge in a separate request", 1, f"{_RECEIVE_ONE} --acks separate",
-                              f"--protocol amqp {_SINGLE_ACKS}"),
-    "receive-one-websocket": _workload("Send, receive one, acknowledge one, WebSocket", None, _SINGLE_ACKS, "websocket"),
+    "separate-acks": Workload(
+        "Send, receive one, acknowledge in a separate request",
+        1,
+        f"{_RECEIVE_ONE} --acks separate",
+        f"--protocol amqp {_SINGLE_ACKS}",
+    ),
+    "receive-one-websocket": _workload(
+        "Send, receive one, acknowledge one, WebSocket", None, _SINGLE_ACKS, "websocket"
+    ),
     "end-to-end": _workload("Single sends, consumers in batches", 1.5, _END_TO_END),
     "sends": _workload("Single sends, 256 in flight, HTTP/1.1", 1.5, "--in-flight 256"),
     "sends-http2": _workload("Single sends, 256 in flight, HTTP/2", 2.5, "--in-flight 256", "http2"),
@@ -41,23 +47,43 @@ WORKLOADS = {
     "batches-end-to-end": _workload("Batches of 100, end to end", 3, "--in-flight 16 --batch 100 --consumers 3"),
     "100b": _workload("100-byte messages, end to end", None, f"--size 100 {_END_TO_END}"),
     "64k": _workload("64 KiB messages, end to end", 1.2, _64_KIB),
-    "binary": Workload("64 KiB binary messages, end to end", None, f"--protocol http1 {_64_KIB} --binary --raw",
-                       f"--protocol amqp {_64_KIB} --binary"),
-    "1m": _workload("1 MB messages, end to end", 1.2,
-                    "--size 1000000 --in-flight 8 --consumers 3 --backlog 100 --receive-batch 4 --prefetch 8"),
-    "200-per-second": _workload("200 messages/s (ratio of messages per CPU second)", 1.5,
-                                "--rate 200 --in-flight 6 --consumers 3 --receive-batch 1", has_fixed_rate=True),
-    "many-queues": _workload("24 queues at once, end to end", 1.5,
-                             "--queues 24 --in-flight 72 --connections 72 --consumers 24 --receive-batch 10 --backlog 4800",
-                             has_many_queues=True),
-    "fan-out": _workload("Fan-out to ten subscribers", None, "--subscribers 10 --in-flight 128 --consumers 10 --backlog 1000",
-                         has_many_queues=True),
+    "binary": Workload(
+        "64 KiB binary messages, end to end",
+        None,
+        f"--protocol http1 {_64_KIB} --binary --raw",
+        f"--protocol amqp {_64_KIB} --binary",
+    ),
+    "1m": _workload(
+        "1 MB messages, end to end",
+        1.2,
+        "--size 1000000 --in-flight 8 --consumers 3 --backlog 100 --receive-batch 4 --prefetch 8",
+    ),
+    "200-per-second": _workload(
+        "200 messages/s (ratio of messages per CPU second)",
+        1.5,
+        "--rate 200 --in-flight 6 --consumers 3 --receive-batch 1",
+        has_fixed_rate=True,
+    ),
+    "many-queues": _workload(
+        "24 queues at once, end to end",
+        1.5,
+        "--queues 24 --in-flight 72 --connections 72 --consumers 24 --receive-batch 10 --backlog 4800",
+        has_many_queues=True,
+    ),
+    "fan-out": _workload(
+        "Fan-out to ten subscribers",
+        None,
+        "--subscribers 10 --in-flight 128 --consumers 10 --backlog 1000",
+        has_many_queues=True,
+    ),
     "sustained": _workload("Single sends, consumers in batches, sustained", None, _END_TO_END, is_sustained=True),
     "python": Workload("Python client against aio-pika, end to end", 2, "--library tertulia", "--library aio-pika"),
 }
 
 # Light enough that a gap comes from the fault and not from the load. The queue cannot be deleted while a node is frozen.
-FAILOVER = _workload("Failover", None, "--rate 200 --in-flight 16 --connections 2 --consumers 2 --recovery-seconds 90 --keep")
+FAILOVER = _workload(
+    "Failover", None, "--rate 200 --in-flight 16 --connections 2 --consumers 2 --recovery-seconds 90 --keep"
+)
 
 
 def scaling(nodes):

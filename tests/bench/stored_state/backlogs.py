@@ -38,8 +38,12 @@ class BacklogRun(Run):
         if not self.saved:
             key = self.start().expect(201, "POST", "/v1/api-keys", {"name": "benchmark"})
             dispatcher = self.replicas_first(Backlog(self.labels["kind"], self.nodes[0]).create().source)[0]
-            self.saved = {"secret": secret, "token": key["secret"], "port": self.sandbox.first_port,
-                          "dispatcher": self.nodes.index(dispatcher)}
+            self.saved = {
+                "secret": secret,
+                "token": key["secret"],
+                "port": self.sandbox.first_port,
+                "dispatcher": self.nodes.index(dispatcher),
+            }
             if self.directory:
                 self.saved_file.write_text(json.dumps(self.saved))
             # This also keeps the memory for password hashing out of the results.
@@ -90,17 +94,27 @@ class BacklogRun(Run):
         except FAILURES as error:
             self.record_failure(error)
         seconds, cpu = time.monotonic() - started, self.cpu_seconds() - started_cpu
-        result = {"stored": self.backlog.size(), "memory_mib": self.memory_mib(), "peak_mib": self.memory_mib("VmHWM"),
-                  "store_mib": self.dispatcher.store_bytes() // MIB}
+        result = {
+            "stored": self.backlog.size(),
+            "memory_mib": self.memory_mib(),
+            "peak_mib": self.memory_mib("VmHWM"),
+            "store_mib": self.dispatcher.store_bytes() // MIB,
+        }
         if (added := result["stored"] - initial) > 0:
-            result |= {"fill_us": cpu * 1e6 / added, "fill_per_second": round(added / seconds), "retries": self.backlog.retries}
+            result |= {
+                "fill_us": cpu * 1e6 / added,
+                "fill_per_second": round(added / seconds),
+                "retries": self.backlog.retries,
+            }
         return size - stored < BATCH, result
 
     def message_cost(self):
         """Returns the CPU microseconds to send, receive and acknowledge a message next to the backlog."""
+
         def pass_through():
             self.backlog.send(self.options.sample, self.backlog.deliverable_fields)
             self.backlog.settle(self.options.sample)
+
         return self.cpu_cost(pass_through) * 1e6 / self.options.sample
 
     def reopen(self):
@@ -119,13 +133,26 @@ class BacklogRun(Run):
                 response = backlog.client.request("POST", path, body, headers)
                 assert response.status in (200, 201, 503), response
                 return response.json.get(field)
+
             wait_until(f"{path} returns {field}", attempt, self.options.deadline_seconds)
+
         if backlog.kind.state != "ready":
             message = {"body": "x"} | backlog.deliverable_fields(0)
-            post(f"{backlog.target}/messages", {"messages": [message]}, "results", {"idempotency-key": str(time.time_ns())})
+            post(
+                f"{backlog.target}/messages",
+                {"messages": [message]},
+                "results",
+                {"idempotency-key": str(time.time_ns())},
+            )
         post(f"{backlog.source}/leases", {"wait_seconds": 20, "auto_ack": True}, "messages")
-        self.record(restart_seconds=time.monotonic() - started, ready_seconds=ready_seconds, restart_cpu_seconds=self.cpu_seconds(),
-                    stored=backlog.size(), restart_memory_mib=self.memory_mib(), restart_peak_mib=self.memory_mib("VmHWM"))
+        self.record(
+            restart_seconds=time.monotonic() - started,
+            ready_seconds=ready_seconds,
+            restart_cpu_seconds=self.cpu_seconds(),
+            stored=backlog.size(),
+            restart_memory_mib=self.memory_mib(),
+            restart_peak_mib=self.memory_mib("VmHWM"),
+        )
 
 
 def subscriptions(run):
@@ -136,16 +163,25 @@ def subscriptions(run):
 
     def create(indexes):
         for index in indexes:
-            client.expect(range(200, 202), "PUT", f"{topic}/subscriptions/s{index}", {"filter": {"routing_key": f"k{index}"}})
+            client.expect(
+                range(200, 202), "PUT", f"{topic}/subscriptions/s{index}", {"filter": {"routing_key": f"k{index}"}}
+            )
 
     def pass_through(count):
         for _ in range(count):
             client.expect(201, "POST", f"{topic}/messages", {"messages": [{"body": "x", "routing_key": "k0"}]})
             assert client.expect(200, "POST", f"{source}/leases", {"wait_seconds": 10, "auto_ack": True})["messages"]
+
     for size in sorted({1, *run.options.sizes}):
         create_us = run.cpu_cost(lambda: create(range(created, size))) * 1e6 / (size - created)
         message_us = run.cpu_cost(lambda: pass_through(50)) * 1e6 / 50
         result = run.empty_receive_cost(run.replicas_first(source)[0], source, {})
         created, base_us = size, base_us or result["empty_receive_us"]
-        run.record(subscriptions=size, **result, empty_receive_ratio=result["empty_receive_us"] / base_us,
-                   create_us=round(create_us), message_us=round(message_us), memory_mib=run.memory_mib())
+        run.record(
+            subscriptions=size,
+            **result,
+            empty_receive_ratio=result["empty_receive_us"] / base_us,
+            create_us=round(create_us),
+            message_us=round(message_us),
+            memory_mib=run.memory_mib(),
+        )

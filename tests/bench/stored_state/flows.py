@@ -32,7 +32,9 @@ def time_deliveries(run, backlog):
 
     def consume(client):
         while len(latencies) < count:
-            messages = client.expect(200, "POST", f"{backlog.source}/leases", {"max_messages": 100, "wait_seconds": 15})["messages"]
+            messages = client.expect(
+                200, "POST", f"{backlog.source}/leases", {"max_messages": 100, "wait_seconds": 15}
+            )["messages"]
             assert messages, f"{count - len(latencies)} messages were not delivered"
             now = time.monotonic()
             latencies.extend(now - sent_at[it["body"].partition(".")[0]] for it in messages)
@@ -41,6 +43,7 @@ def time_deliveries(run, backlog):
     def run_client(index):
         with contextlib.closing(dispatcher.client("alice").connect()) as client:
             (consume, produce)[index](client)
+
     before = run.metric("tertulia_peer_bytes_total")
     cpu = run.cpu_cost(lambda: run_concurrently(2, run_client))
     peer_bytes = run.metric("tertulia_peer_bytes_total") - before
@@ -75,19 +78,33 @@ def fifo(run):
 
     def run_client(index, period, seconds):
         """Returns the number of messages that it deleted."""
+
         def call_batch(action, entries):
             response = apis[index].call(action, **queue, Entries=[{"Id": str(n)} | it for n, it in enumerate(entries)])
             assert not response.get("Failed"), response
+
         deleted = 0
         time.sleep(interval * index / SQS_CLIENTS)
         for step in paced(max(1, round(seconds / interval)), interval):
-            call_batch("SendMessageBatch", ({"MessageBody": "x" * 16, "MessageGroupId": f"{index}.{n}",
-                                             "MessageDeduplicationId": f"{period}.{index}.{step}.{n}"} for n in range(SQS_BATCH)))
+            call_batch(
+                "SendMessageBatch",
+                (
+                    {
+                        "MessageBody": "x" * 16,
+                        "MessageGroupId": f"{index}.{n}",
+                        "MessageDeduplicationId": f"{period}.{index}.{step}.{n}",
+                    }
+                    for n in range(SQS_BATCH)
+                ),
+            )
             # Like a real consumer, it polls until the queue is empty.
-            while messages := apis[index].call("ReceiveMessage", **queue, MaxNumberOfMessages=SQS_BATCH).get("Messages"):
+            while (
+                messages := apis[index].call("ReceiveMessage", **queue, MaxNumberOfMessages=SQS_BATCH).get("Messages")
+            ):
                 call_batch("DeleteMessageBatch", ({"ReceiptHandle": it["ReceiptHandle"]} for it in messages))
                 deleted += len(messages)
         return deleted
+
     run_concurrently(SQS_CLIENTS, lambda index: run_client(index, 0, 2))
     first_us = None
     for period in range(1, run.options.periods + 1):
@@ -96,9 +113,15 @@ def fifo(run):
         assert count, "no message was delivered"
         message_us = (run.cpu_seconds() - cpu) * 1e6 / count
         first_us = first_us or message_us
-        run.record(period=period, per_second=count / (time.monotonic() - started), message_us=message_us, ratio=message_us / first_us,
-                   message_bytes=round((run.metric("tertulia_peer_bytes_total") - peer_bytes) / count),
-                   keys=run.nodes[0].metric_sum("tertulia_dedup_keys"), memory_mib=run.memory_mib())
+        run.record(
+            period=period,
+            per_second=count / (time.monotonic() - started),
+            message_us=message_us,
+            ratio=message_us / first_us,
+            message_bytes=round((run.metric("tertulia_peer_bytes_total") - peer_bytes) / count),
+            keys=run.nodes[0].metric_sum("tertulia_dedup_keys"),
+            memory_mib=run.memory_mib(),
+        )
 
 
 def subscribe(node, queue, count, user="alice", source="127.0.0.1"):
@@ -127,10 +150,19 @@ def idle_consumers(run):
     # Each new consumer starts with a receive.
     _, starting_calls = run.observe(3)
     cores, calls = run.observe(run.options.seconds)
-    run.record(consumers=total, waiting=run.metric("tertulia_consumers_waiting"), extra_calls_per_second=calls - base_calls,
-               starting_calls_per_second=starting_calls, extra_cores=cores - base_cores, memory_mib=run.memory_mib())
+    run.record(
+        consumers=total,
+        waiting=run.metric("tertulia_consumers_waiting"),
+        extra_calls_per_second=calls - base_calls,
+        starting_calls_per_second=starting_calls,
+        extra_cores=cores - base_cores,
+        memory_mib=run.memory_mib(),
+    )
     body = {"messages": [{"body": "x"}]}
-    responses = (outsiders[n % len(outsiders)].admin.request("POST", "/v1/queues/other/messages", body) for n in paced(sends, 0.05))
+    responses = (
+        outsiders[n % len(outsiders)].admin.request("POST", "/v1/queues/other/messages", body)
+        for n in paced(sends, 0.05)
+    )
     failures = [it for it in responses if it.status != 201]
     run.record(consumers=total, sends=sends, failed_requests=len(failures))
     assert not failures, failures[:3]
@@ -143,8 +175,14 @@ def finish_traffic(run, traffic, **values):
     with contextlib.suppress(AssertionError):
         wait_until("all messages are delivered", lambda: not traffic.undelivered())
     messages = traffic.sent_since(0)
-    run.record(**values, sends=len(messages), failed_requests=len(traffic.failures), undelivered=len(traffic.undelivered()),
-               duplicates=len(traffic.duplicates()), **percentiles(it.deliveries[0] - it.started for it in messages if it.deliveries))
+    run.record(
+        **values,
+        sends=len(messages),
+        failed_requests=len(traffic.failures),
+        undelivered=len(traffic.undelivered()),
+        duplicates=len(traffic.duplicates()),
+        **percentiles(it.deliveries[0] - it.started for it in messages if it.deliveries),
+    )
     assert not traffic.failures and not traffic.undelivered(), traffic.failures[:10]
 
 
@@ -155,7 +193,9 @@ def many_nodes(run):
     run.record(idle_cores=cores, idle_calls_per_second=calls, memory_mib=run.memory_mib())
     traffic = Traffic(run.nodes, None, run.options.interval_seconds).start()
     cores, calls = run.observe(run.options.seconds)
-    finish_traffic(run, traffic, cores=cores, calls_per_second=calls, problems=admin.expect(200, "GET", "/v1/cluster")["problems"])
+    finish_traffic(
+        run, traffic, cores=cores, calls_per_second=calls, problems=admin.expect(200, "GET", "/v1/cluster")["problems"]
+    )
 
 
 def growth(run):

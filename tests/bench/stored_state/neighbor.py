@@ -16,8 +16,17 @@ QUEUE = "/v1/queues/steady.jobs"
 PRODUCERS = 24
 DELIVERY_TIMEOUT_SECONDS = 30
 SETTLE_SECONDS_MAX = 8
-COLUMNS = {"load": "Load", "accepted": "Accepted", "rejected": "Rejected", "cores": "Cores", "memory_mib": "Peak memory, MiB",
-           "failed_requests": "Failed", "p50_ms": "p50, ms", "p99_ms": "p99, ms", "ratio": "p99 / quiet"}
+COLUMNS = {
+    "load": "Load",
+    "accepted": "Accepted",
+    "rejected": "Rejected",
+    "cores": "Cores",
+    "memory_mib": "Peak memory, MiB",
+    "failed_requests": "Failed",
+    "p50_ms": "p50, ms",
+    "p99_ms": "p99, ms",
+    "ratio": "p99 / quiet",
+}
 
 
 class SteadyUser:
@@ -88,7 +97,9 @@ class SteadyUser:
 
     def _consume(self, client, _):
         while True:
-            messages = (self._post(client, "leases", {"max_messages": 100, "wait_seconds": 10}) or {}).get("messages", [])
+            messages = (self._post(client, "leases", {"max_messages": 100, "wait_seconds": 10}) or {}).get(
+                "messages", []
+            )
             for due in (float(it["body"]) for it in messages):
                 self._latencies.setdefault(due, time.monotonic() - due)
             if messages:
@@ -114,8 +125,14 @@ def measure_load(run, steady, load, quiet):
         print(failure, file=sys.stderr)
     assert latencies, "no message was delivered"
     accepted, rejected = user.count_requests()
-    result = {"accepted": accepted, "rejected": rejected, "cores": cpu_seconds / (ended - started),
-              "memory_mib": run.memory_mib("VmHWM"), "failed_requests": len(failures), **percentiles(latencies)}
+    result = {
+        "accepted": accepted,
+        "rejected": rejected,
+        "cores": cpu_seconds / (ended - started),
+        "memory_mib": run.memory_mib("VmHWM"),
+        "failed_requests": len(failures),
+        **percentiles(latencies),
+    }
     return result | {"ratio": result["p99_ms"] / (quiet or result)["p99_ms"]}
 
 

@@ -48,7 +48,9 @@ class Connection:
     def consume(self, source, action=b"ack", item=b"%s"):
         leased = self.call("POST", f"{source}/leases", b'{"max_messages":100}')
         if receipts := RECEIPT.findall(leased or b""):
-            self.call("POST", f"{source}/settlements", b'{"%s":[%s]}' % (action, b",".join(item % it for it in receipts)))
+            self.call(
+                "POST", f"{source}/settlements", b'{"%s":[%s]}' % (action, b",".join(item % it for it in receipts))
+            )
 
 
 class NoisyUser:
@@ -83,6 +85,7 @@ class NoisyUser:
             time.sleep(self._interval * index / len(self._connections))
             while time.monotonic() < deadline:
                 step(self._connections[index], next(numbers))
+
         run_concurrently(len(self._connections), loop)
 
     def count_requests(self):
@@ -98,7 +101,12 @@ class NoisyUser:
                 for item in self.client.expect(200, "GET", f"/v1/{collection}?limit=500")["items"]:
                     path = f"/v1/{collection}/{item['name']}?messages=discard"
                     # A deletion that has timed out may still finish.
-                    wait_until(f"DELETE {path} succeeds", lambda: self.client.request("DELETE", path).status in (204, 404), 60, 0.2)
+                    wait_until(
+                        f"DELETE {path} succeeds",
+                        lambda: self.client.request("DELETE", path).status in (204, 404),
+                        60,
+                        0.2,
+                    )
 
 
 def fan_out(user):
@@ -117,6 +125,7 @@ def recreate_subscriptions(settings):
         if number >= 3:
             connection.call("DELETE", path, tolerated=[404, 409])
         connection.call("PUT", path, body, tolerated=[409])
+
     return step
 
 
@@ -142,6 +151,7 @@ def send_and_consume(template, *settlement):
     def step(connection, number):
         connection.send(QUEUE, template, number)
         connection.consume(QUEUE, *settlement)
+
     return step
 
 
@@ -149,6 +159,7 @@ def backlog(kind, *settlement):
     def load(user):
         user.create(QUEUE, **KINDS[kind].settings)
         return send_and_consume(batch_template(KINDS[kind].fields), *settlement)
+
     return load
 
 
@@ -170,6 +181,7 @@ def deletions(user):
     def step(connection, _):
         connection.call("PUT", f"{QUEUE}-{connection.index}", b"{}", tolerated=[409])
         connection.call("DELETE", f"{QUEUE}-{connection.index}?messages=if_empty", tolerated=[404, 409])
+
     return step
 
 
@@ -178,8 +190,12 @@ def long_host(user):
     for index in range(QUOTAS["queues"]):
         user.create(f"{QUEUE}-{index}")
     signer = SqsJson(user.client, key)
-    requests = [signer.sign("{}", {"x-amz-target": "AmazonSQS.ListQueues", "host": "a" * length}) for length in (250, 60_000)]
-    return lambda connection, number: connection.call("POST", "/", "{}", requests[number % 2], tolerated=[400, 403, 431])
+    requests = [
+        signer.sign("{}", {"x-amz-target": "AmazonSQS.ListQueues", "host": "a" * length}) for length in (250, 60_000)
+    ]
+    return lambda connection, number: connection.call(
+        "POST", "/", "{}", requests[number % 2], tolerated=[400, 403, 431]
+    )
 
 
 def searches(user):

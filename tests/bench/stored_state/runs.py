@@ -62,7 +62,9 @@ class Run:
             print(f"End of the log of {name}:", *log.splitlines()[-5:], sep="\n", file=sys.stderr)
 
     def create_cluster(self, size, **settings):
-        cluster = self.sandbox.cluster(size, **SETTINGS | settings | dict(it.split("=", 1) for it in self.options.setting))
+        cluster = self.sandbox.cluster(
+            size, **SETTINGS | settings | dict(it.split("=", 1) for it in self.options.setting)
+        )
         self.nodes = cluster.nodes
         return cluster
 
@@ -80,8 +82,10 @@ class Run:
 
     def replicas_first(self, source):
         """Returns the dispatcher of `source`, its other replicas, and then the remaining nodes."""
+
         def get(node, path):
             return node.client("alice", retry_interval=0.1).expect(200, "GET", path)
+
         by_id = {get(node, "/v1/cluster")["node"]: node for node in self.nodes}
         return [by_id.pop(it["node"]) for it in get(self.nodes[0], source)["stats"]["replicas"]] + list(by_id.values())
 
@@ -113,15 +117,22 @@ class Run:
             if (idle_cores := self.cpu_cost(lambda: time.sleep(1))) < 0.01 * len(self.nodes):
                 break
         with contextlib.closing(node.client("alice", retry_interval=0.05).connect()) as client:
+
             def receive(count):
                 for _ in range(count):
-                    assert not client.expect(200, "POST", f"{source}/leases", body)["messages"], "the receive was not empty"
+                    assert not client.expect(200, "POST", f"{source}/leases", body)["messages"], (
+                        "the receive was not empty"
+                    )
+
             receive(5)
             before = self.metric("tertulia_peer_bytes_total")
             seconds = statistics.median(self.cpu_cost(lambda: receive(count)) for _ in range(rounds))
             peer_bytes = self.metric("tertulia_peer_bytes_total") - before
-        return {"empty_receive_us": round(seconds * 1e6 / count), "empty_receive_bytes": round(peer_bytes / rounds / count),
-                "idle_cores": idle_cores}
+        return {
+            "empty_receive_us": round(seconds * 1e6 / count),
+            "empty_receive_bytes": round(peer_bytes / rounds / count),
+            "idle_cores": idle_cores,
+        }
 
 
 def paced(count, interval):

@@ -26,9 +26,14 @@ def time_search(run, **request):
     started, cpu, peer_bytes = time.monotonic(), run.cpu_seconds(), run.metric("tertulia_peer_bytes_total")
     *earlier, last = pages(run.dispatcher, run.backlog.source, **request)
     assert last["complete"], last
-    run.record(field=request.get("field", "all"), searched=last["scanned_count"], search_seconds=time.monotonic() - started,
-               requests=len(earlier) + 1, cpu_seconds=run.cpu_seconds() - cpu,
-               peer_bytes=round(run.metric("tertulia_peer_bytes_total") - peer_bytes))
+    run.record(
+        field=request.get("field", "all"),
+        searched=last["scanned_count"],
+        search_seconds=time.monotonic() - started,
+        requests=len(earlier) + 1,
+        cpu_seconds=run.cpu_seconds() - cpu,
+        peer_bytes=round(run.metric("tertulia_peer_bytes_total") - peer_bytes),
+    )
 
 
 def time_deliveries_during(run, traffic, searches):
@@ -45,6 +50,7 @@ def time_deliveries_during(run, traffic, searches):
             for _ in pages(dispatcher, run.backlog.source, text=ABSENT_TEXT):
                 if is_done.is_set():
                     break
+
     run_concurrently(searches + 1, run_client)
 
 

@@ -54,6 +54,7 @@ def open_tab(pytestconfig, browser, node_modules, cluster, seen_errors):
     def open_tab(index=0, node=None, **options):
         tabs.append(ConsoleTab(browser, node or cluster.nodes[index], pytestconfig.option, axe, seen_errors, **options))
         return tabs[-1]
+
     yield open_tab
     for tab in tabs:
         tab.context.close()

@@ -11,13 +11,16 @@ from harness import PASSWORD, ROOT, wait_until
 
 CONSOLE_DIR = ROOT / "src/api/console"
 WAIT_SECONDS = 90
-CONTENT_SECURITY_POLICY = ("default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
-                           "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'")
+CONTENT_SECURITY_POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
+    "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+)
 WIDE_VIEWPORT, NARROW_VIEWPORT = {"width": 1280, "height": 860}, {"width": 390, "height": 844}
 XSS_PAYLOAD = '<img src=x onerror="window.hacked=1">'
 VALIDATION_ERROR = "One or more values are invalid."
 RETRYABLE_ERROR = re.compile(
-    "Storage is slow or unavailable|The broker is overloaded|Another layout change must finish")
+    "Storage is slow or unavailable|The broker is overloaded|Another layout change must finish"
+)
 
 until = functools.partial(wait_until, timeout=WAIT_SECONDS, interval=0.1)
 
@@ -53,7 +56,7 @@ class ApiClient:
 
     def send(self, to, bodies, **fields):
         for at in range(0, len(bodies), 100):
-            self("POST", f"{to}/messages", {"messages": [{"body": body} | fields for body in bodies[at:at + 100]]})
+            self("POST", f"{to}/messages", {"messages": [{"body": body} | fields for body in bodies[at : at + 100]]})
 
     def lease(self, source, count, **options):
         """Leases exactly `count` messages."""
@@ -63,6 +66,7 @@ class ApiClient:
             defaults = {"max_messages": min(100, count - len(found)), "wait_seconds": 5, "lease_seconds": 3600}
             found.extend(self("POST", f"{source}/leases", defaults | options)["messages"])
             return len(found) == count
+
         until(f"{count} messages of {source}", has_all)
         return found
 
@@ -198,6 +202,7 @@ class ConsoleTab:
             self.dismiss_notice()
             self.press(name)
             return self.wait_for_result(done)
+
         until(name, is_done)
         expect(self.page.locator("dialog[open]")).to_have_count(0)
 
@@ -218,6 +223,7 @@ class ConsoleTab:
 
     def expect_list(self, text=None, rows=None):
         """Refreshes a message list until it matches. The list loads only once, possibly from a lagging replica."""
+
         def is_listed():
             try:
                 if text:
@@ -227,6 +233,7 @@ class ConsoleTab:
                 return True
             except AssertionError:
                 return self.press("Refresh")
+
         until(f"a list with {text or rows}", is_listed)
 
     def dismiss_notice(self):

@@ -44,10 +44,13 @@ def test_register_the_first_user(admin_tab):
     expect(admin_tab.page.locator(".connection")).to_have_text("Live")
     admin_tab.expect_text("No issues found")
     admin_tab.audit("overview-empty")
-    for address, title, text in (("queues", "Queues", "No queues yet"), ("topics", "Topics", "No topics yet"),
-                                 ("dead", "Dead letters", "No dead letters"),
-                                 ("access/keys", "Users and API keys", "No API keys"),
-                                 ("elsewhere", "Page not found", "This page does not exist")):
+    for address, title, text in (
+        ("queues", "Queues", "No queues yet"),
+        ("topics", "Topics", "No topics yet"),
+        ("dead", "Dead letters", "No dead letters"),
+        ("access/keys", "Users and API keys", "No API keys"),
+        ("elsewhere", "Page not found", "This page does not exist"),
+    ):
         admin_tab.go(address, title)
         admin_tab.expect_text(text)
         admin_tab.audit(f"{address.split('/')[-1]}-empty")

@@ -27,8 +27,12 @@ def test_create_a_queue(admin_tab, api):
     admin_tab.expect_title("orders")
     admin_tab.expect_text("Connect a program", f"{admin_tab.origin}/v1/queues/orders")
     admin_tab.audit("queue-empty")
-    for tab_name, text in (("Messages", "No messages"), ("Consumers", "No leased messages"),
-                           ("Dead letters", "No dead letters"), ("Access", "Not shared")):
+    for tab_name, text in (
+        ("Messages", "No messages"),
+        ("Consumers", "No leased messages"),
+        ("Dead letters", "No dead letters"),
+        ("Access", "Not shared"),
+    ):
         admin_tab.select_tab(tab_name)
         admin_tab.expect_text(text)
         admin_tab.audit(f"queue-{tab_name.split()[0].lower()}-empty")
@@ -194,6 +198,7 @@ def test_move_and_delete(admin_tab, api):
         response = route.fetch()
         api("PATCH", "queues/bin", {"max_bytes": 0})
         route.fulfill(response=response)
+
     admin_tab.page.route("**/moves", remove_limit, times=1)
     admin_tab.open_dialog("Move all", {"Destination queue": "bin"})
     run_transfer(admin_tab, "Move", "117 messages moved.")
@@ -260,7 +265,8 @@ def test_dead_letter_queue(admin_tab, api):
     admin_tab.main.get_by_role("link", name="Review: “failed”").click()
     admin_tab.expect_list("70 dead letters · 3 reasons")
     expect(admin_tab.main.get_by_role("heading", level=2)).to_have_text(
-        ["tax service: connection refused", "no such customer", '<img src=x onerror="window.hacked=#">'])
+        ["tax service: connection refused", "no such customer", '<img src=x onerror="window.hacked=#">']
+    )
     admin_tab.audit("queue-dead")
 
     body = admin_tab.rows().nth(2).locator("button.preview").inner_text()
@@ -335,8 +341,9 @@ def test_topics(admin_tab, api):
     admin_tab.open_dialog("New subscription", {"Name": "sports", "Routing key pattern": "sports.#"})
     admin_tab.audit("subscription-new")
     admin_tab.submit("Create", "Created sports.")
-    admin_tab.open_dialog("New subscription",
-                          {"Name": "north", "Required attributes": "shop=north", "Target queue": "nowhere"})
+    admin_tab.open_dialog(
+        "New subscription", {"Name": "north", "Required attributes": "shop=north", "Target queue": "nowhere"}
+    )
     admin_tab.submit_expecting_error("Create", "Queue not found.")
     admin_tab.fill({"Target queue": "orders"})
     admin_tab.submit("Create", "Created north.")

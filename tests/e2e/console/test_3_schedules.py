@@ -41,9 +41,17 @@ def test_create_a_schedule(admin_tab, api):
 
 def test_edit_a_schedule(admin_tab, api):
     """Saving keeps what the form cannot show: attribute types, carriage returns and surrounding spaces."""
-    message = {"body": "a\r\nb", "content_type": "text/csv", "routing_key": "a.b", "group_id": " north ", "priority": 3,
-               "delay_seconds": 0, "ttl_seconds": 600, "attributes": {"pages": "12", "note": " two\nlines", "raw": "AA=="},
-               "attribute_types": {"pages": "Number", "raw": "Binary"}}
+    message = {
+        "body": "a\r\nb",
+        "content_type": "text/csv",
+        "routing_key": "a.b",
+        "group_id": " north ",
+        "priority": 3,
+        "delay_seconds": 0,
+        "ttl_seconds": 600,
+        "attributes": {"pages": "12", "note": " two\nlines", "raw": "AA=="},
+        "attribute_types": {"pages": "Number", "raw": "Binary"},
+    }
     admin_tab.open_dialog("Edit: nightly")
     before = api("PATCH", NIGHTLY, {"message": message})["config"]
     admin_tab.submit_expecting_error("Save", "This resource changed while you were editing it.")
@@ -93,7 +101,9 @@ def test_topic_schedule(admin_tab, api):
     digest = "topics/news/schedules/digest"
     admin_tab.go("topics/news", "news")
     admin_tab.select_tab("Schedules")
-    admin_tab.open_dialog("New schedule", {"Name": "digest", "Cron expression": "@yearly", "Routing key": "news.digest"})
+    admin_tab.open_dialog(
+        "New schedule", {"Name": "digest", "Cron expression": "@yearly", "Routing key": "news.digest"}
+    )
     admin_tab.submit("Create", "Created digest.")
     assert api("GET", digest)["config"]["message"]["routing_key"] == "news.digest"
     admin_tab.open_dialog("Delete: digest")
@@ -111,8 +121,11 @@ def test_scheduled_message(admin_tab, api):
     expect(admin_tab.row("nightly")).to_contain_text("None yet")
     admin_tab.go("queues/payslips/messages", "payslips")
     admin_tab.expect_list(rows=1)
-    admin_tab.page.route("**/v1/queues/payslips/messages/*", lambda route: route.fulfill(
-        json=route.fetch().json() | {"scheduled_at": "2024-06-15T12:00:00Z"}), times=1)
+    admin_tab.page.route(
+        "**/v1/queues/payslips/messages/*",
+        lambda route: route.fulfill(json=route.fetch().json() | {"scheduled_at": "2024-06-15T12:00:00Z"}),
+        times=1,
+    )
     admin_tab.open_dialog("tick")
     expect(admin_tab.dialog.locator(".properties > div").filter(has_text="Scheduled for")).to_contain_text("Jun 2024")
     admin_tab.close_dialog()

@@ -29,7 +29,11 @@ def test_set_edit_and_delete_a_webhook(sandbox, open_tab):
     tab.close_dialog("Done")
     tab.open_dialog("Edit webhook", {"Concurrent requests": 3})
     tab.submit("Save", "Saved.")
-    assert api("GET", "queues/orders/push")["config"] == {"url": endpoint.url("/orders"), "max_in_flight": 3, "timeout_seconds": 30}
+    assert api("GET", "queues/orders/push")["config"] == {
+        "url": endpoint.url("/orders"),
+        "max_in_flight": 3,
+        "timeout_seconds": 30,
+    }
     api.send("queues/orders", ["a"])
     [request] = endpoint.wait_for("/orders", 1)
     standardwebhooks.Webhook(secret).verify(request.body, request.headers)

@@ -141,6 +141,7 @@ def test_revoke_credentials_of_another_user(tab, node, alice):
 
     def statuses(tokens):
         return [alice.status("users/me", token) for token in tokens]
+
     tab.use_session(alice, "access/users/carol/keys", "carol")
     tab.open_dialog("Revoke: laptop")
     tab.submit("Revoke", "API key revoked.")
@@ -166,9 +167,13 @@ def test_revoke_credentials_of_another_user(tab, node, alice):
 def test_lock_out_and_resume(tab, node, alice):
     erin, link = ApiClient(node, "erin", register=True), "topics/erin.events/subscriptions/copy"
     schedule = "queues/erin.loot/schedules/yearly"
-    for path, body in [("queues/erin.loot", {}), ("topics/erin.events", {}), (link, {"deliver_to": "erin.loot"}),
-                       (schedule, {"cron": "0 0 1 1 *", "message": {"body": "x"}}),
-                       ("queues/erin.loot/grants/*", {"permissions": ["receive"]})]:
+    for path, body in [
+        ("queues/erin.loot", {}),
+        ("topics/erin.events", {}),
+        (link, {"deliver_to": "erin.loot"}),
+        (schedule, {"cron": "0 0 1 1 *", "message": {"body": "x"}}),
+        ("queues/erin.loot/grants/*", {"permissions": ["receive"]}),
+    ]:
         erin("PUT", path, body)
     tab.use_session(alice, "access/users/erin", "erin")
     tab.open_dialog("Lock out")

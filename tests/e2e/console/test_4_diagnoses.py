@@ -64,8 +64,11 @@ OLD_QUEUES = {"reports", "exports", "sms", "videos", "thumbnails", "ledger", "tr
 def create_queues(api):
     for name, (settings, count) in QUEUES.items():
         api("PUT", f"queues/{name}", settings)
-        api.send(f"queues/{name}", [f"{name} {n}" for n in range(count)],
-                 **({"group_id": "account-7"} if "ordering" in settings else {}))
+        api.send(
+            f"queues/{name}",
+            [f"{name} {n}" for n in range(count)],
+            **({"group_id": "account-7"} if "ordering" in settings else {}),
+        )
     api("PUT", "topics/events", {})
     api("PUT", AUDIT, LONG_BACKOFF)
     api.send("topics/events", [f"event {n}" for n in range(3)])
@@ -75,9 +78,16 @@ def create_queues(api):
     api.fail_messages("queues/ledger", 1, "account 7 is closed", "failed")
     api.fail_messages(AUDIT, 3, XSS_PAYLOAD, "failed")
     errors = [f"KeyError: customer {48100 + n} not found" for n in range(40)] + ["TimeoutError: no response"] * 12
-    api("POST", "queues/payments/settlements", {"release": [
-        {"receipt": message["receipt"], "outcome": "poison", "reason": error}
-        for message, error in zip(api.lease("queues/payments", 52), errors)]})
+    api(
+        "POST",
+        "queues/payments/settlements",
+        {
+            "release": [
+                {"receipt": message["receipt"], "outcome": "poison", "reason": error}
+                for message, error in zip(api.lease("queues/payments", 52), errors)
+            ]
+        },
+    )
 
 
 @contextlib.contextmanager
@@ -128,8 +138,10 @@ def add_ten_minutes(route):
 
 def expect_diagnosis(element, cause, *evidence):
     """Expects the finding and the advice for this cause, and those for no other."""
+
     def pattern(texts, lookahead):
         return "".join(f"(?{lookahead}.*{re.escape(text)})" for text in texts)
+
     others = [text for name, texts in CAUSES.items() if name != cause for text in texts]
     expect(element).to_have_text(re.compile("^" + pattern(CAUSES[cause] + evidence, "=") + pattern(others, "!"), re.S))
 
@@ -145,9 +157,20 @@ def open_summary(tab, name):
 
 def check_first_screen(tab):
     """The figures and every kind of issue are visible without scrolling."""
-    expect(tab.main.locator(".issues summary strong")).to_have_text([
-        "Blocked by a failure", "Failing messages", "Expiring leases", "Stuck consumers", "No active consumers",
-        "Blocked by a lease", "Dead letters", "Falling behind", "Rate limit reached", "Paused"])
+    expect(tab.main.locator(".issues summary strong")).to_have_text(
+        [
+            "Blocked by a failure",
+            "Failing messages",
+            "Expiring leases",
+            "Stuck consumers",
+            "No active consumers",
+            "Blocked by a lease",
+            "Dead letters",
+            "Falling behind",
+            "Rate limit reached",
+            "Paused",
+        ]
+    )
     for selector in (".tiles", ".charts", ".issues"):
         expect(tab.main.locator(selector)).to_be_in_viewport(ratio=1)
     tab.main.get_by_text("emails, events/audit, thumbnails").click()
@@ -214,7 +237,8 @@ def check_dead_letters(tab, api):
     tab.click_link("52 in payments-dlq")
     tab.expect_list("52 dead letters · 2 reasons")
     expect(tab.main.get_by_role("heading", level=2)).to_have_text(
-        ["KeyError: customer # not found", "TimeoutError: no response"])
+        ["KeyError: customer # not found", "TimeoutError: no response"]
+    )
     expect(tab.rows().first).to_contain_text(re.compile(r"KeyError: customer 481\d\d not found"))
     tab.audit("dead-letter-groups")
     tab.open_dialog("Redrive 40 messages: KeyError: customer # not found")

@@ -67,8 +67,13 @@ def test_blocked_link(admin_tab, api):
     assert api("GET", link)["stats"]["dead"] == 0
     admin_tab.go("topics/uploads", "uploads")
     admin_tab.expect_text("Blocked")
-    statement = {"Effect": "Allow", "Principal": "*", "Action": "sqs:SendMessage", "Resource": "arn:aws:sqs:*:*:tiny",
-                 "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:*:*:other"}}}
+    statement = {
+        "Effect": "Allow",
+        "Principal": "*",
+        "Action": "sqs:SendMessage",
+        "Resource": "arn:aws:sqs:*:*:tiny",
+        "Condition": {"ArnLike": {"aws:SourceArn": "arn:aws:sns:*:*:other"}},
+    }
     api("PATCH", "queues/tiny", {"policy": json.dumps({"Statement": statement})})
     admin_tab.go(link, "link")
     admin_tab.expect_text("add the topic to the policy", "is suspended, so it delivers no messages")
@@ -119,8 +124,9 @@ def test_stale_credentials(admin_tab, api):
     key = api("POST", "api-keys", {"name": "stale"})
     session = api("POST", "sessions", {"username": "alice", "password": PASSWORD})["session_id"]
     for tab_id, button, name, path, message in (
-            ("keys", "Revoke", "stale", f"api-keys/{key['api_key_id']}", "This API key no longer exists."),
-            ("sessions", "Revoke session", session, f"sessions/{session}", "already expired or been revoked")):
+        ("keys", "Revoke", "stale", f"api-keys/{key['api_key_id']}", "This API key no longer exists."),
+        ("sessions", "Revoke session", session, f"sessions/{session}", "already expired or been revoked"),
+    ):
         admin_tab.go(f"access/{tab_id}", "Users and API keys")
         admin_tab.open_dialog(f"{button}: {name}")
         api("DELETE", path)
@@ -143,15 +149,18 @@ def test_stale_role(tab, api):
 
 def test_broken_proxy(tab, api):
     """Simulates a truncated request, a proxy error page, an internal error and an unknown error code."""
+
     def problem(status, **fields):
         return lambda route: route.fulfill(status=status, json=fields)
+
     tab.use_session(api, "queues/stale", "stale")
     tab.open_dialog("Send message", {"Body": "preserved across errors"})
     for handler, message in (
-            (lambda route: route.continue_(post_data='{"messages": ['), "The broker could not parse the request."),
-            (lambda route: route.fulfill(status=502, body="<h1>Bad Gateway</h1>"), "The node is not responding."),
-            (problem(500, code="internal", detail="internal error"), "An internal error occurred."),
-            (problem(409, code="future-code", detail="server detail"), "server detail")):
+        (lambda route: route.continue_(post_data='{"messages": ['), "The broker could not parse the request."),
+        (lambda route: route.fulfill(status=502, body="<h1>Bad Gateway</h1>"), "The node is not responding."),
+        (problem(500, code="internal", detail="internal error"), "An internal error occurred."),
+        (problem(409, code="future-code", detail="server detail"), "server detail"),
+    ):
         tab.page.route("**/v1/queues/stale/messages", handler, times=1)
         tab.submit_expecting_error("Send", message)
     tab.submit("Send", "Message sent.")
@@ -167,9 +176,12 @@ def test_spanish(open_tab, api):
     tab.expect_text("Con más mensajes pendientes")
     tab.audit("es-overview")
     for address, title, text in (
-            ("queues", "Colas", "orders"), ("queues/orders/messages", "orders", "no afecta a su entrega"),
-            ("queues/failed/dead", "failed", "Reenviar todos"), ("cluster", "Clúster", "Tareas en segundo plano"),
-            ("queues/payslips/schedules", "payslips", "Próximo envío")):
+        ("queues", "Colas", "orders"),
+        ("queues/orders/messages", "orders", "no afecta a su entrega"),
+        ("queues/failed/dead", "failed", "Reenviar todos"),
+        ("cluster", "Clúster", "Tareas en segundo plano"),
+        ("queues/payslips/schedules", "payslips", "Próximo envío"),
+    ):
         tab.go(address, title)
         tab.expect_text(text)
         tab.audit(f"es-{address.split('/')[-1]}")
@@ -186,8 +198,11 @@ def test_spanish(open_tab, api):
 def test_health_warnings(tab, api):
     """Clock skew and corruption are slow to reproduce, so the API responses are mocked."""
     cluster = api("GET", "cluster")
-    faults = ({"disk": "full", "corrupt": True}, {"disk": "low", "clock_offset_seconds": 90_000},
-              {"state": "suspect", "replicas_pending": 12, "clock_offset_seconds": -600})
+    faults = (
+        {"disk": "full", "corrupt": True},
+        {"disk": "low", "clock_offset_seconds": 90_000},
+        {"state": "suspect", "replicas_pending": 12, "clock_offset_seconds": -600},
+    )
     cluster["members"] = [member | fault for member, fault in zip(cluster["members"], faults)]
     page = api("GET", "stats")
     page["items"] = [page["items"][0] | {"name": "unreadable", "ready": 9, "oldest_age_seconds": 4000}]
@@ -197,9 +212,16 @@ def test_health_warnings(tab, api):
     # A queue that cannot be diagnosed is still reported.
     tab.page.route("**/v1/queues/unreadable", lambda route: route.fulfill(status=503, json={"code": "overloaded"}))
     tab.use_session(api)
-    texts = ("is full", "corrupt data", "nearly full", "1\u00a0d\u00a01\u00a0h ahead", "10\u00a0min behind",
-             "responding intermittently", "12 queues and topics left to replicate",
-             "“unreadable” has old or failing messages")
+    texts = (
+        "is full",
+        "corrupt data",
+        "nearly full",
+        "1\u00a0d\u00a01\u00a0h ahead",
+        "10\u00a0min behind",
+        "responding intermittently",
+        "12 queues and topics left to replicate",
+        "“unreadable” has old or failing messages",
+    )
     tab.expect_text(*texts)
     expect(tab.main.locator(".issues li").first).to_have_class("bad")
     tab.audit("overview-unhealthy")

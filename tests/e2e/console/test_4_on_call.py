@@ -50,8 +50,13 @@ COUNT_ACTIONS = """() => {
 
 
 def start_worker(sandbox, api, log, name, seconds_per_job):
-    env = {"TERTULIA_ENDPOINT": api.node.url, "TERTULIA_TOKEN": api.token, "TERTULIA_CA": str(api.node.ca_file),
-           "TERTULIA_WORKER_NAME": name, "PYTHONPATH": str(ROOT / "src/sdk/python")}
+    env = {
+        "TERTULIA_ENDPOINT": api.node.url,
+        "TERTULIA_TOKEN": api.token,
+        "TERTULIA_CA": str(api.node.ca_file),
+        "TERTULIA_WORKER_NAME": name,
+        "PYTHONPATH": str(ROOT / "src/sdk/python"),
+    }
     sandbox.spawn(log, [sys.executable, "billing.py", str(seconds_per_job)], env=env, cwd=sandbox.directory)
     until(f"{name} has a job", lambda: "billed" in sandbox.log(log))
 
@@ -62,16 +67,26 @@ def shop(open_sandbox, pytestconfig):
     with open_sandbox() as sandbox:
         api = ApiClient(sandbox.node().start(), "alice", register=True)
         api("PUT", "queues/failed", {})
-        api("PUT", "queues/orders", {"dead_letter_queue": "failed", "backoff_min_seconds": 3600, "backoff_max_seconds": 3600})
+        api(
+            "PUT",
+            "queues/orders",
+            {"dead_letter_queue": "failed", "backoff_min_seconds": 3600, "backoff_max_seconds": 3600},
+        )
         backlog = pytestconfig.option.console_messages
         # The healthy worker takes one order per second.
-        api.send("queues/orders", [json.dumps({"order": f"A-{n}", "customer": {"id": n}}) for n in range(backlog + 900)])
+        api.send(
+            "queues/orders", [json.dumps({"order": f"A-{n}", "customer": {"id": n}}) for n in range(backlog + 900)]
+        )
         (sandbox.directory / "billing.py").write_text(WORKER)
         start_worker(sandbox, api, "stuck", STUCK, 86_400)
         start_worker(sandbox, api, "healthy", HEALTHY, 1)
         for state, max_failures, count in (("Dead", 1, "in_dead_letter_queue"), ("Retrying", 10, "retrying")):
             api("PATCH", "queues/orders", {"max_failures": max_failures})
-            api.send("queues/orders", [json.dumps({"order": ORDERS[state][0], "customer": {"name": XSS_PAYLOAD}})], priority=1)
+            api.send(
+                "queues/orders",
+                [json.dumps({"order": ORDERS[state][0], "customer": {"name": XSS_PAYLOAD}})],
+                priority=1,
+            )
             api.wait_for_stats("queues/orders", **{count: 1})
         assert api("GET", "queues/orders")["stats"]["ready"] >= backlog
         yield SimpleNamespace(sandbox=sandbox, api=api)
@@ -109,8 +124,12 @@ def test_find_an_order(open_tab, shop):
 def test_read_where_it_failed(open_tab, shop):
     with task(open_tab, shop, "read") as tab:
         find_order(tab, "Dead").get_by_role("link").click()
-        expect(tab.main.get_by_role("region", name="Last error")).to_contain_text(re.compile(
-            rf"{re.escape(XSS_PAYLOAD)}.*billing\.py:12.*Caused by: KeyError: 'id'\s+at find_account \(\S*billing\.py:4\)", re.S))
+        expect(tab.main.get_by_role("region", name="Last error")).to_contain_text(
+            re.compile(
+                rf"{re.escape(XSS_PAYLOAD)}.*billing\.py:12.*Caused by: KeyError: 'id'\s+at find_account \(\S*billing\.py:4\)",
+                re.S,
+            )
+        )
 
 
 @pytest.mark.parametrize(("state", "button"), [("Retrying", "Retry"), ("Dead", "Redrive")])

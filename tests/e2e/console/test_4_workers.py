@@ -30,7 +30,12 @@ def add_ten_minutes(route):
 def test_workers_and_failures(tab, cluster):
     api = ApiClient(cluster.nodes[0], "foreman", register=True)
     client = cluster.nodes[1].client("foreman", retry_interval=0.2)
-    queues = {"renders": (XSS_PAYLOAD, 5), "starved": (XSS_PAYLOAD, 0), "uploads": ("killed", 1), "deserted": ("killed", 0)}
+    queues = {
+        "renders": (XSS_PAYLOAD, 5),
+        "starved": (XSS_PAYLOAD, 0),
+        "uploads": ("killed", 1),
+        "deserted": ("killed", 0),
+    }
     for queue, (worker, count) in queues.items():
         api("PUT", f"queues/{queue}", {"lease_seconds": 3600})
         headers = {"x-worker-name": worker}

@@ -33,6 +33,7 @@ UNREACHABLE_CODES = {
 
 def open_layout_change(tab, name, node):
     """Opens the dialog for a layout change and waits for its dry-run preview."""
+
     def has_preview():
         tab.open_dialog(f"{name}: 127.0.0.1:{node.port}")
         preview = tab.dialog.get_by_text("Expected impact")
@@ -40,6 +41,7 @@ def open_layout_change(tab, name, node):
         rejection = tab.dialog.get_by_text("This change is not possible right now.")
         is_possible = tab.wait_for_result(preview.or_(rejection)) and preview.count()
         return is_possible or tab.close_dialog("Cancel")
+
     until(name, has_preview)
 
 
@@ -47,6 +49,7 @@ def wait_for_layout(api, members, **options):
     def is_stable():
         layout = api("GET", "cluster/layout")
         return "change" not in layout and len(layout["members"]) == members
+
     until(f"the cluster has {members} members", is_stable, **options)
 
 
@@ -101,7 +104,9 @@ def test_nodes_fit_the_page_at_any_width(open_tab, api):
 
     for width in (761, 901, 1100, 1181):
         tab.page.set_viewport_size({"width": width, "height": 860})
-        overflows = tab.page.locator(".card").evaluate_all("cards => cards.map((it) => it.scrollWidth - it.clientWidth)")
+        overflows = tab.page.locator(".card").evaluate_all(
+            "cards => cards.map((it) => it.scrollWidth - it.clientWidth)"
+        )
         assert max(overflows) <= 1, f"{width} pixels: {overflows}"
 
 
@@ -136,6 +141,7 @@ def test_remove_a_node_with_data_loss(admin_tab, api, cluster):
         if api("GET", queue)["stats"]["replicas"][0]["node"] == node:
             return queue
         return api("DELETE", f"{queue}?messages=discard")
+
     single = until("a queue is on the fourth node", create_on_fourth_node)
     fourth.kill()
     admin_tab.open_dialog(f"Exclude: 127.0.0.1:{fourth.port}")
@@ -240,7 +246,8 @@ def print_load_times(tab, token, loads):
     # Use a tab without event listeners: reporting a request to this script takes longer than the request itself.
     context = tab.context.browser.new_context(ignore_https_errors=True, viewport=WIDE_VIEWPORT)
     context.add_init_script(
-        f"if (location.host) sessionStorage.setItem('tertulia.token', '{token}'); {FIRST_VIEW_SCRIPT}")
+        f"if (location.host) sessionStorage.setItem('tertulia.token', '{token}'); {FIRST_VIEW_SCRIPT}"
+    )
     page = context.new_page()
     session = context.new_cdp_session(page)
     # Interleave the cases so that a load spike on the machine does not skew just one of them.
@@ -254,8 +261,10 @@ def print_load_times(tab, token, loads):
         page.goto(f"{tab.origin}/#/{address}", wait_until="commit")
         times.append(page.wait_for_function("window.firstView").json_value())
     for (address, cache), times in cases.items():
-        print(f"  first view of {address}, cache {cache}: median {statistics.median(times):.0f} ms "
-              f"({min(times):.0f} to {max(times):.0f})")
+        print(
+            f"  first view of {address}, cache {cache}: median {statistics.median(times):.0f} ms "
+            f"({min(times):.0f} to {max(times):.0f})"
+        )
     context.close()
 
 
@@ -268,8 +277,13 @@ def test_many_queues(tab, api, pytestconfig):
         def work(thread):
             client = api.node.client(owner.name, keep_alive=True, timeout=60)
             for n in range(thread, count, THREADS):
-                until(f"{method} {path}", lambda: client.request(method, f"/v1/queues/tenant-{n:05}{path}", body).status < 300)
+                until(
+                    f"{method} {path}",
+                    lambda: client.request(method, f"/v1/queues/tenant-{n:05}{path}", body).status < 300,
+                )
+
         run_concurrently(THREADS, work)
+
     for_each("PUT", "", {})
     print(f"  {count:,} queues created in {time.monotonic() - started:.0f} s")
     last = f"tenant-{count - 1:05}"

@@ -9,10 +9,22 @@ DAY_SECONDS = 86_400
 
 
 def command(node, *args, url=None, token=None, passphrase=PASSPHRASE):
-    env = {"TERTULIA_TOKEN": token or next(iter(node.tokens.values())), "TERTULIA_PASSPHRASE": passphrase,
-           "TERTULIA_ENDPOINT": url or node.url, "TERTULIA_CA": str(node.ca_file), "HOME": str(node.sandbox.directory)}
-    return subprocess.Popen([os.path.abspath(node.binary), *args], env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                            cwd=node.sandbox.directory, start_new_session=True)
+    env = {
+        "TERTULIA_TOKEN": token or next(iter(node.tokens.values())),
+        "TERTULIA_PASSPHRASE": passphrase,
+        "TERTULIA_ENDPOINT": url or node.url,
+        "TERTULIA_CA": str(node.ca_file),
+        "HOME": str(node.sandbox.directory),
+    }
+    return subprocess.Popen(
+        [os.path.abspath(node.binary), *args],
+        env=env,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        cwd=node.sandbox.directory,
+        start_new_session=True,
+    )
 
 
 def run(node, *args, code=0, **options):
@@ -33,7 +45,7 @@ def api(node, user="alice"):
 
 def send(call, target, messages):
     for start in range(0, len(messages), 100):
-        assert call("POST", f"{target}/messages", {"messages": messages[start:start + 100]})["failed_count"] == 0
+        assert call("POST", f"{target}/messages", {"messages": messages[start : start + 100]})["failed_count"] == 0
 
 
 def numbered(prefix, count, **fields):

@@ -39,8 +39,14 @@ class Workers:
 
     def cli(self, *args, wrapper=DEFAULT_SIGNALS, output=None):
         self.name = f"worker-{next(self._numbers)}"
-        env = {"PATH": os.environ["PATH"], "TERTULIA_ENDPOINT": ",".join(self.urls), "TERTULIA_TOKEN": self.token,
-               "TERTULIA_CA": str(self.nodes[0].ca_file), "TERTULIA_PASSWORD": "hunter22", "TERTULIA_MESSAGE_GROUP_ID": "old"}
+        env = {
+            "PATH": os.environ["PATH"],
+            "TERTULIA_ENDPOINT": ",".join(self.urls),
+            "TERTULIA_TOKEN": self.token,
+            "TERTULIA_CA": str(self.nodes[0].ca_file),
+            "TERTULIA_PASSWORD": "hunter22",
+            "TERTULIA_MESSAGE_GROUP_ID": "old",
+        }
         return self.sandbox.spawn(self.name, [*wrapper, self.sandbox.binary, *args], env, output)
 
     def log(self):
@@ -59,8 +65,10 @@ class Workers:
 
     def send(self, queue, *messages):
         batch = [message | {"dedup_id": str(index)} for index, message in enumerate(messages)]
-        eventually("the messages are stored",
-                   lambda: self.admin.expect(201, "POST", f"{queue.path}/messages", {"messages": batch})["failed_count"] == 0)
+        eventually(
+            "the messages are stored",
+            lambda: self.admin.expect(201, "POST", f"{queue.path}/messages", {"messages": batch})["failed_count"] == 0,
+        )
 
 
 def stop(worker):

@@ -11,8 +11,12 @@ from harness.golden import GOLDEN, api, differences, listing, without
 from sqs.helpers import boto_client
 
 TIMEOUT_SECONDS = 90
-CORRUPTION_METRICS = ("tertulia_metadata_corrupt", "tertulia_streams_corrupt", "tertulia_corrupt_messages",
-                      "tertulia_invariant_violations_total")
+CORRUPTION_METRICS = (
+    "tertulia_metadata_corrupt",
+    "tertulia_streams_corrupt",
+    "tertulia_corrupt_messages",
+    "tertulia_invariant_violations_total",
+)
 # docs/backup.md lists what a restore does not keep.
 NOT_RESTORED = {"id", "leased_by"}
 
@@ -29,11 +33,15 @@ def check_responses(call, responses):
 def check_credentials(node, expected):
     assert api(node, expected["oidc_token"])("GET", "users/me")["username"] == "oidc.carol"
     for name, tenant in expected["tenants"].items():
-        Client(node.port, node.ca_file, basic_auth(name, expected["password"]), retry_interval=0.2).expect(200, "GET", "/v1/users/me")
+        Client(node.port, node.ca_file, basic_auth(name, expected["password"]), retry_interval=0.2).expect(
+            200, "GET", "/v1/users/me"
+        )
         api(node, tenant["key"]["secret"])("GET", listing(f"queues/{name}"))
         node.bearer(tenant["revoked_key"], retry_interval=0.2).expect(401, "GET", "/v1/users/me")
         sqs = boto_client(node, tenant["key"], endpoint=f"http://127.0.0.1:{node.port}", attempts=5)
-        with mock.patch("botocore.auth.get_current_datetime", lambda: datetime.fromtimestamp(expected["killed_at"], UTC)):
+        with mock.patch(
+            "botocore.auth.get_current_datetime", lambda: datetime.fromtimestamp(expected["killed_at"], UTC)
+        ):
             assert sqs.get_queue_url(QueueName=name)["QueueUrl"].endswith(name)
 
 
@@ -56,7 +64,11 @@ def check_new_writes(call, name):
 
 def check_no_corruption(nodes):
     for node in nodes:
-        wait_until("a scrub pass is complete", lambda: node.metric_sum("tertulia_scrub_last_pass_timestamp_seconds"), TIMEOUT_SECONDS)
+        wait_until(
+            "a scrub pass is complete",
+            lambda: node.metric_sum("tertulia_scrub_last_pass_timestamp_seconds"),
+            TIMEOUT_SECONDS,
+        )
         assert node.metric_sum(CORRUPTION_METRICS) == 0
         # A cluster repairs what a node cannot read, which would hide it from the other checks.
         assert "corrupt" not in node.log() and list(node.data_dir.glob("store.*")) == []

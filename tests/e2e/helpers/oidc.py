@@ -19,7 +19,9 @@ KEY_TYPES = {"rsa": ["RSA"], "other": ["RSA"], "ec": ["EC", "-pkeyopt", "ec_para
 
 
 def encode(value):
-    return base64.urlsafe_b64encode(value if isinstance(value, bytes) else json.dumps(value).encode()).decode().rstrip("=")
+    return (
+        base64.urlsafe_b64encode(value if isinstance(value, bytes) else json.dumps(value).encode()).decode().rstrip("=")
+    )
 
 
 class Provider:
@@ -31,13 +33,31 @@ class Provider:
         self.issuer, self.ca_file = f"https://localhost:{self.port}", sandbox.directory / "provider.crt"
         for name, key_type in KEY_TYPES.items():
             self.openssl("genpkey", "-out", f"{name}.pem", "-algorithm", *key_type)
-        self.openssl("req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/CN=provider",
-                     "-addext", "subjectAltName=DNS:localhost", "-addext", "basicConstraints=critical,CA:FALSE",
-                     "-keyout", "provider.key", "-out", self.ca_file)
+        self.openssl(
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-nodes",
+            "-subj",
+            "/CN=provider",
+            "-addext",
+            "subjectAltName=DNS:localhost",
+            "-addext",
+            "basicConstraints=critical,CA:FALSE",
+            "-keyout",
+            "provider.key",
+            "-out",
+            self.ca_file,
+        )
         self.client = Client(self.port, self.ca_file)
 
     def openssl(self, *args, data=None):
-        return subprocess.run(["openssl", *args], input=data, cwd=self.sandbox.directory, check=True, capture_output=True).stdout
+        return subprocess.run(
+            ["openssl", *args], input=data, cwd=self.sandbox.directory, check=True, capture_output=True
+        ).stdout
 
     def start(self, *keys):
         """Starts or restarts the provider. It publishes `keys` and signs with the first."""
@@ -49,6 +69,7 @@ class Provider:
             assert self.process.poll() is None, self.sandbox.log("provider")
             with contextlib.suppress(*NETWORK_ERRORS):
                 return self.client.request("GET", "/jwks").status == 200
+
         wait_until("the provider is serving", is_serving, timeout=90)
         return self
 
@@ -58,8 +79,13 @@ class Provider:
             self.process.wait()
 
     def settings(self, **changes):
-        values = {"ISSUER": self.issuer, "AUDIENCE": "tertulia", "CA_FILE": self.ca_file, "MAPPINGS": MAPPINGS,
-                  "GROUPS_CLAIM": "realm_access.roles"} | changes
+        values = {
+            "ISSUER": self.issuer,
+            "AUDIENCE": "tertulia",
+            "CA_FILE": self.ca_file,
+            "MAPPINGS": MAPPINGS,
+            "GROUPS_CLAIM": "realm_access.roles",
+        } | changes
         return {f"AUTH__OIDC__{name}": value for name, value in values.items()}
 
     def issue(self, client):
@@ -68,8 +94,13 @@ class Provider:
 
     def sign(self, sub, *roles, key="rsa", header=(), **changes):
         """Signs a token with RS256. A claim whose value is None is omitted."""
-        claims = {"iss": self.issuer, "aud": "tertulia", "sub": sub, "exp": int(time.time()) + 3600,
-                  "realm_access": {"roles": roles}} | changes
+        claims = {
+            "iss": self.issuer,
+            "aud": "tertulia",
+            "sub": sub,
+            "exp": int(time.time()) + 3600,
+            "realm_access": {"roles": roles},
+        } | changes
         claims = {name: value for name, value in claims.items() if value is not None}
         message = encode({"alg": "RS256", "kid": key} | dict(header)) + "." + encode(claims)
         return message + "." + encode(self.openssl("dgst", "-sha256", "-sign", f"{key}.pem", data=message.encode()))

@@ -15,8 +15,16 @@ GENERIC_FAILURES = {"doctor", "dev"}
 def expect_rejection(node, directory, *args):
     """Runs a command with the settings of `node`, and checks that it refuses `directory` without changing it."""
     before = snapshot(directory)
-    result = subprocess.run([node.binary, *args], env=node.environment(), cwd=node.sandbox.directory, stdin=subprocess.DEVNULL,
-                            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT_SECONDS)
+    result = subprocess.run(
+        [node.binary, *args],
+        env=node.environment(),
+        cwd=node.sandbox.directory,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=TIMEOUT_SECONDS,
+    )
 
     assert result.returncode == (1 if args[0] in GENERIC_FAILURES else 4), result
     for text in OLD_VERSION, *WAY_FORWARD:

@@ -28,7 +28,9 @@ def messages_path(source):
 
 
 def send(node, source, *bodies, **fields):
-    response = call(node, 201, "POST", messages_path(source), {"messages": [{"body": body} | fields for body in bodies]})
+    response = call(
+        node, 201, "POST", messages_path(source), {"messages": [{"body": body} | fields for body in bodies]}
+    )
     assert response["failed_count"] == 0
 
 

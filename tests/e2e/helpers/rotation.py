@@ -10,5 +10,10 @@ def status(node):
 
 
 def wait_for_phase(node, phase):
-    wait_for_value(f"the phase on {node.name}", lambda: status(node).get("secret_rotation", {}).get("phase"), phase,
-                   timeout=TIMEOUT_SECONDS, interval=0.25)
+    wait_for_value(
+        f"the phase on {node.name}",
+        lambda: status(node).get("secret_rotation", {}).get("phase"),
+        phase,
+        timeout=TIMEOUT_SECONDS,
+        interval=0.25,
+    )

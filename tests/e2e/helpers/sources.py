@@ -1,7 +1,6 @@
 """A queue, topic or subscription as an object."""
 
 
-
 class Source:
     """A queue, topic or subscription."""
 

@@ -21,8 +21,10 @@ def wait_until_connected(nodes):
 
 def snapshot(directory):
     """Returns every entry below `directory`, with the modification time and the hash of each file."""
+
     def describe(path):
         return path.stat().st_mtime_ns, path.name == "ballast" or hashlib.sha256(path.read_bytes()).hexdigest()
+
     return {path: path.is_file() and describe(path) for path in directory.rglob("*")}
 
 
@@ -46,7 +48,9 @@ class TrackedBacklog(Backlog):
     def browse(self):
         messages, cursor = [], ""
         while True:
-            page = self.client.expect(200, "GET", f"{self.source}/messages?state={self.kind.state}&include=body&limit=500{cursor}")
+            page = self.client.expect(
+                200, "GET", f"{self.source}/messages?state={self.kind.state}&include=body&limit=500{cursor}"
+            )
             messages += page["items"]
             if not page.get("next_cursor"):
                 return messages
@@ -54,7 +58,7 @@ class TrackedBacklog(Backlog):
 
     def replace_some(self):
         """Deletes messages throughout the backlog, and adds as many, so that its size does not reveal the change."""
-        for message in [] if self.name == "kept" else self.browse()[::len(self.bodies) // BATCH]:
+        for message in [] if self.name == "kept" else self.browse()[:: len(self.bodies) // BATCH]:
             self.client.expect(204, "DELETE", f"{self.source}/messages/{message['id']}")
             self.bodies.remove(message["body"])
         self.add(1)
@@ -64,12 +68,17 @@ class TrackedBacklog(Backlog):
         if self.name == "kept":
             self.client.expect(201, "PUT", source := f"{self.target}/subscriptions/replay", {"start": "earliest"})
         if self.name == "retrying":
-            wait_until("all are due", lambda: not self.client.expect(200, "POST", f"{source}/retries", {})["remaining_count"])
+            wait_until(
+                "all are due", lambda: not self.client.expect(200, "POST", f"{source}/retries", {})["remaining_count"]
+            )
         options = {"max_messages": BATCH, "auto_ack": True, "from": "dead" if self.name == "dead" else "ready"}
 
         def receive():
             wait_seconds = 20 if len(messages) < len(self.bodies) else 0
-            return self.client.expect(200, "POST", f"{source}/leases", options | {"wait_seconds": wait_seconds})["messages"]
+            return self.client.expect(200, "POST", f"{source}/leases", options | {"wait_seconds": wait_seconds})[
+                "messages"
+            ]
+
         while received := receive():
             messages += received
         return messages
@@ -92,6 +101,8 @@ class TrackedBacklog(Backlog):
         if self.name == "retrying":
             assert {it["failure_count"] for it in messages} == {1}
         if self.kind.settings.get("ordering") == "group":
+
             def by_group(bodies):
                 return sorted(bodies, key=lambda body: body.partition(".")[2])
+
             assert by_group(it["body"] for it in messages) == by_group(self.bodies), self.name

@@ -77,12 +77,14 @@ def administrator(cluster):
 
 def concurrently(scenario, drivers):
     """Runs `scenario(driver)` for all drivers at once and returns the results. Reports the failure of every client."""
+
     def run(index):
         try:
             return scenario(drivers[index])
         except Exception as error:
             error.add_note(f"client: {drivers[index].language}")
             return error
+
     results = run_concurrently(len(drivers), run)
     if errors := [result for result in results if isinstance(result, Exception)]:
         raise errors[0] if len(errors) == 1 else ExceptionGroup("several clients failed", errors)
@@ -91,8 +93,10 @@ def concurrently(scenario, drivers):
 
 def for_all_clients(scenario):
     """Turns `scenario(driver)` into a test that runs it for all clients at once, so that they share its waiting time."""
+
     def test(drivers):
         concurrently(scenario, drivers)
+
     test.__doc__ = scenario.__doc__
     test.pytestmark = getattr(scenario, "pytestmark", [])
     return test
@@ -117,10 +121,16 @@ class Queue:
         """Stores `count` messages exactly once, and returns their bodies, which are also their deduplication ids."""
         bodies = [uuid.uuid4().hex for _ in range(count)]
         for start in range(0, count, 100):
-            request = {"messages": [{"body": body, "dedup_id": body, "group_id": group, "attributes": attributes}
-                                    for body in bodies[start:start + 100]]}
-            eventually("the messages are stored",
-                       lambda: self.admin.expect(201, "POST", f"{self.path}/messages", request)["failed_count"] == 0)
+            request = {
+                "messages": [
+                    {"body": body, "dedup_id": body, "group_id": group, "attributes": attributes}
+                    for body in bodies[start : start + 100]
+                ]
+            }
+            eventually(
+                "the messages are stored",
+                lambda: self.admin.expect(201, "POST", f"{self.path}/messages", request)["failed_count"] == 0,
+            )
         return bodies
 
     def messages(self):
@@ -135,26 +145,35 @@ class Queue:
     def expect(self, failure_count=0, **states):
         """Waits until the queue holds this many messages in each state and no others, each with `failure_count` failures."""
         __tracebackhide__ = True
-        wait_for_value(f"the states and failure counts in {self.name}",
-                       lambda: Counter((item["state"], item["failure_count"]) for item in self.messages()),
-                       Counter({(state, failure_count): count for state, count in states.items()}),
-                       timeout=TIMEOUT_SECONDS, interval=0.2)
+        wait_for_value(
+            f"the states and failure counts in {self.name}",
+            lambda: Counter((item["state"], item["failure_count"]) for item in self.messages()),
+            Counter({(state, failure_count): count for state, count in states.items()}),
+            timeout=TIMEOUT_SECONDS,
+            interval=0.2,
+        )
 
     def expect_empty(self):
         self.expect()
 
     def wait_out_leases(self):
         """Waits until the current leases would have expired without an extension."""
-        expiries = [datetime.fromisoformat(item["lease_expires_at"]) for item in self.messages() if item["state"] == "leased"]
+        expiries = [
+            datetime.fromisoformat(item["lease_expires_at"]) for item in self.messages() if item["state"] == "leased"
+        ]
         # The margin allows for the nodes' estimates of each other's clocks.
         time.sleep(max(0, max(expiries).timestamp() + 3 - time.time()))
 
     def let_leases_expire(self):
         """Lets a lease of every message expire, as a crash would. The second time makes suspects, or the first if `max_failures` is 2."""
+
         def lease_the_rest():
             request = {"max_messages": 100, "lease_seconds": 1}
-            leased.update(item["id"] for item in self.admin.expect(200, "POST", f"{self.path}/leases", request)["messages"])
+            leased.update(
+                item["id"] for item in self.admin.expect(200, "POST", f"{self.path}/leases", request)["messages"]
+            )
             return len(leased) == len(messages)
+
         messages, leased = self.messages(), set()
         eventually("the messages are leased", lease_the_rest)
         self.expect(ready=len(messages), failure_count=messages[0]["failure_count"] + 1)
@@ -162,7 +181,10 @@ class Queue:
     def force_release(self, message_id):
         """Fails the current delivery. After a 503, the retry may find that the first attempt has succeeded."""
         path = f"{self.path}/messages/{message_id}/releases"
-        eventually("the message is released", lambda: self.admin.request("POST", path, {"outcome": "failed"}).status in (204, 409))
+        eventually(
+            "the message is released",
+            lambda: self.admin.request("POST", path, {"outcome": "failed"}).status in (204, 409),
+        )
 
     def delete(self):
         _delete(self.admin, self.path)
@@ -173,12 +195,16 @@ def drain(admin, path, count):
     bodies = []
     while len(bodies) < count:
         request, key = {"max_messages": 100, "max_per_group": 100, "wait_seconds": 5}, uuid.uuid4().hex
-        received = eventually("messages are delivered", lambda: admin.expect(
-            200, "POST", f"{path}/leases", request, headers={"idempotency-key": key})["messages"])
+        received = eventually(
+            "messages are delivered",
+            lambda: admin.expect(200, "POST", f"{path}/leases", request, headers={"idempotency-key": key})["messages"],
+        )
         bodies += [item["body"] for item in received]
 
         acks = {"ack": [item["receipt"] for item in received]}
-        eventually("they are acknowledged", lambda: admin.expect(200, "POST", f"{path}/settlements", acks)["failed_count"] == 0)
+        eventually(
+            "they are acknowledged", lambda: admin.expect(200, "POST", f"{path}/settlements", acks)["failed_count"] == 0
+        )
 
     return bodies
 
@@ -215,11 +241,18 @@ class Driver:
         headers = {"authorization": f"Bearer {api_key['secret']}"}
         for node in self.cluster.nodes:
             client = node.client(timeout=TIMEOUT_SECONDS)
-            eventually(f"{node.name} rejects the key", lambda: client.request("GET", "/v1/queues", headers=headers).status == 401)
+            eventually(
+                f"{node.name} rejects the key",
+                lambda: client.request("GET", "/v1/queues", headers=headers).status == 401,
+            )
 
     def connect(self, proxy=None, env=(), **options):
         """An option that is `None` is omitted."""
-        defaults = {"endpoints": (proxy or self.proxy).urls, "token": self.cluster.tokens["alice"], "timeout": TIMEOUT_SECONDS}
+        defaults = {
+            "endpoints": (proxy or self.proxy).urls,
+            "token": self.cluster.tokens["alice"],
+            "timeout": TIMEOUT_SECONDS,
+        }
         options = {name: value for name, value in (defaults | options).items() if value is not None}
         # Without a CA, Python would spend time on loading those of the system.
         return self._start(options, {"TERTULIA_CA": str(self.cluster.nodes[0].ca_file)} | dict(env))
@@ -227,7 +260,9 @@ class Driver:
     def connect_directly(self, without=()):
         """Starts a client that connects to the nodes over TLS, with the credentials from its environment."""
         options = {"endpoints": [node.url for node in self.cluster.nodes], "timeout": TIMEOUT_SECONDS}
-        return self._start(options, {name: value for name, value in environment(self.cluster).items() if name not in without})
+        return self._start(
+            options, {name: value for name, value in environment(self.cluster).items() if name not in without}
+        )
 
     def script(self, action, queue, host="none"):
         """Starts a worker that is not under remote control, to see how its process ends."""
@@ -236,12 +271,16 @@ class Driver:
         return Script(self.sandbox, f"{queue.name}-{self._started}", queue, command, environment(self.cluster))
 
     def wait_for_warning(self, client, name, setting):
-        eventually(f"{client.name} warns about {setting}",
-                   lambda: re.search(f"{name}.*{self.spell(setting)}", self.sandbox.log(client.name)))
+        eventually(
+            f"{client.name} warns about {setting}",
+            lambda: re.search(f"{name}.*{self.spell(setting)}", self.sandbox.log(client.name)),
+        )
 
     def _start(self, options, env):
         self._started += 1
-        return Adapter(self.sandbox, f"{self.language}-{self._started}", self.installation.adapter(self.language), options, env)
+        return Adapter(
+            self.sandbox, f"{self.language}-{self._started}", self.installation.adapter(self.language), options, env
+        )
 
 
 def environment(cluster):
@@ -307,7 +346,12 @@ class Adapter:
         __tracebackhide__ = True
 
         def matching():
-            return [event for event in self.events[kind] if fields.items() <= event.items()] if fields else self.events[kind]
+            return (
+                [event for event in self.events[kind] if fields.items() <= event.items()]
+                if fields
+                else self.events[kind]
+            )
+
         with self._changed:
             # The timeout applies to each event, so a slow machine only needs to make progress.
             while (seen := len(matching())) < count and not self._disconnected:
@@ -315,7 +359,8 @@ class Adapter:
                     break
             assert seen >= count, (
                 f"{self.name} reported {seen} of {count} `{kind}` events {fields or ''}; "
-                f"errors: {self.events['error'][-3:]}; stopped: {self.events['stopped']}")
+                f"errors: {self.events['error'][-3:]}; stopped: {self.events['stopped']}"
+            )
             return list(matching())
 
     def unblock(self):
@@ -366,8 +411,14 @@ class Adapter:
 
     def consume(self, source, action="return", signals=False, background=False, batch=False, **options):
         """Starts a consumer of a `Queue`, a set of them, or a topic and subscription. Only a `background` one leaves room for another."""
-        sources = {"queues": [queue.name for queue in source]} if isinstance(source, set) else {"source": getattr(source, "name", source)}
-        self.command("consume", **sources, action=action, signals=signals, background=background, batch=batch, options=options)
+        sources = (
+            {"queues": [queue.name for queue in source]}
+            if isinstance(source, set)
+            else {"source": getattr(source, "name", source)}
+        )
+        self.command(
+            "consume", **sources, action=action, signals=signals, background=background, batch=batch, options=options
+        )
         return self
 
     def consume_batch(self, source, action="return", **options):

@@ -58,8 +58,11 @@ class Packages:
 
     def run(self, name, command, cwd):
         __tracebackhide__ = True
-        env = {"npm_config_offline": "true", "npm_config_update_notifier": "false",
-               "npm_config_cache": str(self.sandbox.directory / "npm-cache")}
+        env = {
+            "npm_config_offline": "true",
+            "npm_config_update_notifier": "false",
+            "npm_config_cache": str(self.sandbox.directory / "npm-cache"),
+        }
         return self.sandbox.check(name, command, BUILD_TIMEOUT_SECONDS, env=env, cwd=cwd)
 
 
@@ -72,7 +75,11 @@ class Installation:
         shutil.copytree(ADAPTERS, self.directory)
 
         self.site_packages = create_venv(self.directory / "venv")
-        packages.run("pip-install", [*PIP, "--python", self.python, "install", "--no-index", "--no-deps", packages.wheel], self.directory)
+        packages.run(
+            "pip-install",
+            [*PIP, "--python", self.python, "install", "--no-index", "--no-deps", packages.wheel],
+            self.directory,
+        )
         [installed] = importlib.metadata.distributions(path=[str(self.site_packages)])
         _link_dependencies(self.site_packages, installed, "opentelemetry" if opentelemetry else "")
         if opentelemetry:

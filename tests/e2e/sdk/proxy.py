@@ -52,7 +52,11 @@ class Exchange:
     @property
     def results(self):
         """The results of the sends or settlements in the response."""
-        return self.response.get("settlements", self.response).get("results", []) if self.succeeded and self.response else []
+        return (
+            self.response.get("settlements", self.response).get("results", [])
+            if self.succeeded and self.response
+            else []
+        )
 
 
 class Proxy:
@@ -74,12 +78,22 @@ class Proxy:
 
     def deliveries(self):
         """Returns the messages that the client has received so far, each after the time of its response."""
-        return [(poll.responded_at, item) for poll in self.exchanges("leases") if poll.responded_at for item in poll.messages]
+        return [
+            (poll.responded_at, item)
+            for poll in self.exchanges("leases")
+            if poll.responded_at
+            for item in poll.messages
+        ]
 
     def settlements(self, action, status):
         """Returns the settlement results with this action and status that the client has received so far."""
         responses = [exchange for exchange in self.exchanges(*SETTLING_OPERATIONS) if exchange.responded_at]
-        return [item for exchange in responses for item in exchange.results if (item["action"], item["status"]) == (action, status)]
+        return [
+            item
+            for exchange in responses
+            for item in exchange.results
+            if (item["action"], item["status"]) == (action, status)
+        ]
 
     def inject(self, operation, fault):
         """Applies `fault` to all later requests for `operation`. Returns `fault`."""
@@ -110,12 +124,14 @@ class Proxy:
 
     async def _accept(self, endpoints):
         for endpoint in endpoints:
+
             def connected(reader, writer, endpoint=endpoint):
                 if endpoint not in self._listeners:
                     return writer.close()
                 task = asyncio.create_task(self._serve(endpoint, reader, writer))
                 self._connections[task] = endpoint
                 task.add_done_callback(lambda task: (self._connections.pop(task), writer.close()))
+
             server = await asyncio.start_server(connected, "127.0.0.1", self._ports[endpoint], start_serving=False)
             self._listeners[endpoint] = server
             await server.start_serving()
@@ -133,8 +149,10 @@ class Proxy:
                 while True:
                     request = await tasks[0]
                     # Reading ahead detects a client that hangs up, which must also abort the request to the node.
-                    tasks = [asyncio.create_task(_read_message(reader)),
-                             asyncio.create_task(self._respond(endpoint, request, upstream, writer))]
+                    tasks = [
+                        asyncio.create_task(_read_message(reader)),
+                        asyncio.create_task(self._respond(endpoint, request, upstream, writer)),
+                    ]
                     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                     if not tasks[1].done():
                         return
@@ -154,6 +172,7 @@ class Proxy:
             is_json = content and "json" in exchange.response_headers.get("content-type", "")
             exchange.response = json.loads(content) if is_json else content.decode()
             exchange.status = int(status_line.split()[1])
+
         fault = self._faults.get(exchange.operation)
         await (fault(exchange, forward) if fault else forward())
         text = exchange.response if isinstance(exchange.response, str) else json.dumps(exchange.response)
@@ -170,7 +189,8 @@ class _Upstream:
     async def request(self, request):
         if not self._writer:
             self._reader, self._writer = await asyncio.open_connection(
-                "127.0.0.1", self._node.port, ssl=tls_context(self._node.ca_file), server_hostname="localhost")
+                "127.0.0.1", self._node.port, ssl=tls_context(self._node.ca_file), server_hostname="localhost"
+            )
         try:
             self._writer.write(_encode(*request))
             response = await _read_message(self._reader)
@@ -229,7 +249,9 @@ async def until_served(exchange, forward):
     while True:
         with contextlib.suppress(OSError, EOFError):
             await forward()
-            if exchange.status not in (429, 503) and not any(item["status"] == "unknown" or item.get("retryable") for item in exchange.results):
+            if exchange.status not in (429, 503) and not any(
+                item["status"] == "unknown" or item.get("retryable") for item in exchange.results
+            ):
                 return
         await asyncio.sleep(0.2)
 
@@ -266,15 +288,24 @@ def cut_after(seconds):
 
 def respond(status, body, headers):
     """Responds without forwarding the request."""
+
     async def fault(exchange, forward):
         exchange.status, exchange.response, exchange.response_headers = status, body, headers
+
     return fault
 
 
 def problem(status, code, retry_after=0, retryable=True):
     """Responds with an error, as a node does if it has not stored anything."""
-    body = {"status": status, "code": code, "detail": "injected", "retryable": retryable, "outcome": "not_stored",
-            "request_id": "injected", "new_field": []}
+    body = {
+        "status": status,
+        "code": code,
+        "detail": "injected",
+        "retryable": retryable,
+        "outcome": "not_stored",
+        "request_id": "injected",
+        "new_field": [],
+    }
     return respond(status, body, {"content-type": "application/problem+json", "retry-after": retry_after})
 
 
@@ -285,10 +316,12 @@ def only_if(condition, fault):
 
 def shift_clock(seconds):
     """Shifts the timestamps in responses. A client cannot tell this from its own clock being off the other way."""
+
     async def fault(exchange, forward):
         await forward()
         exchange.response_headers.pop("date", None)
         for item in exchange.messages + exchange.results:
             for name in item.keys() & {"sent_at", "lease_expires_at"}:
                 item[name] = (datetime.fromisoformat(item[name]) + timedelta(seconds=seconds)).isoformat()
+
     return fault

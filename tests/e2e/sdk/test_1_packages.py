@@ -66,7 +66,9 @@ def test_typescript_package_passes_lint(packages):
 def test_typescript_examples_match_the_installed_types(packages, installation):
     examples = shutil.copytree(packages.typescript / "examples", installation.directory / "typed-examples")
     options = "--strict --allowJs --checkJs --noEmit --skipLibCheck --target es2022 --lib es2022 --module nodenext --types node"
-    packages.run("tsc", [packages.node_modules / ".bin/tsc", *options.split(), *examples.glob("*.mjs")], installation.directory)
+    packages.run(
+        "tsc", [packages.node_modules / ".bin/tsc", *options.split(), *examples.glob("*.mjs")], installation.directory
+    )
 
 
 def start(sandbox, installation, name, source, env):
@@ -86,18 +88,24 @@ def stop_after_output(sandbox, name, process, text):
     assert text in sandbox.log(name)
 
 
-@pytest.mark.parametrize(("package", "last_lines"), [
-    ("python", {"async_pipeline.py": "handled 100 messages"}),
-    ("typescript", {"ordered.mjs": "table-4: flan"}),
-])
+@pytest.mark.parametrize(
+    ("package", "last_lines"),
+    [
+        ("python", {"async_pipeline.py": "handled 100 messages"}),
+        ("typescript", {"ordered.mjs": "table-4: flan"}),
+    ],
+)
 @pytest.mark.gate
 def test_examples_run(sandbox, installation, cluster, package, last_lines):
     """`send` and `worker` exist in both packages. The other examples end by themselves."""
-    examples = {path.name: path for suffix in SUFFIXES.values() for path in (SOURCES / package / "examples").glob(f"*{suffix}")}
+    examples = {
+        path.name: path for suffix in SUFFIXES.values() for path in (SOURCES / package / "examples").glob(f"*{suffix}")
+    }
     send, worker = sorted(examples.keys() - last_lines.keys())
 
     def run(name):
         return start(sandbox, installation, name, examples[name].read_text(), environment(cluster))
+
     expect_exit(sandbox, send, run(send))
     process, emails = run(worker), Queue(administrator(cluster), "emails", lease_seconds=30)
     eventually("only the invalid address is left", lambda: [item["state"] for item in emails.messages()] == ["dead"])
@@ -111,11 +119,19 @@ def test_examples_run(sandbox, installation, cluster, package, last_lines):
 
 def test_orders_example_passes_lint(packages):
     for tool in "check", "format --check":
-        packages.run("ruff", [sys.executable, "-m", "ruff", *tool.split(), "--config", "pyproject.toml", "../examples"], packages.python)
+        packages.run(
+            "ruff",
+            [sys.executable, "-m", "ruff", *tool.split(), "--config", "pyproject.toml", "../examples"],
+            packages.python,
+        )
 
 
 def test_orders_example_loses_nothing(sandbox, installation):
-    example = shutil.copytree(SOURCES / "examples/orders", installation.directory / "orders", ignore=shutil.ignore_patterns(".venv", "node_modules"))
+    example = shutil.copytree(
+        SOURCES / "examples/orders",
+        installation.directory / "orders",
+        ignore=shutil.ignore_patterns(".venv", "node_modules"),
+    )
     options = ["--orders", "200", "--broker", sandbox.binary, "--port", str(sandbox.allocate_ports(3))]
     output = sandbox.check("orders", [*installation.command(example / "run.py"), *options], 2 * TIMEOUT_SECONDS)
     assert "10 dead letters: created the missing topic and redrove them" in output
@@ -152,10 +168,15 @@ def test_programs_run_as_printed(sandbox, installation, cluster, page):
 def test_application_tests_pass_as_printed(sandbox, packages):
     installation = Installation(packages, "tested")
     installation.link(Requirement("pytest"))
-    runners = {"test_orders.py": [installation.python, "-m", "pytest"], "orders.test.mjs": [installation.node, "--test"]}
+    runners = {
+        "test_orders.py": [installation.python, "-m", "pytest"],
+        "orders.test.mjs": [installation.node, "--test"],
+    }
     sources = dict(TEST_FILE.findall((ROOT / "docs/workers.md").read_text()))
     assert sources.keys() == runners.keys()
     for name, runner in runners.items():
         (installation.directory / name).write_text(sources[name])
         env = {"TERTULIA_BINARY": str(sandbox.binary)}
-        assert sandbox.run(name, [*runner, name], TIMEOUT_SECONDS, env, installation.directory) == (0, 0), sandbox.log(name)
+        assert sandbox.run(name, [*runner, name], TIMEOUT_SECONDS, env, installation.directory) == (0, 0), sandbox.log(
+            name
+        )

@@ -23,6 +23,7 @@ def test_scheduled_time_is_parsed(driver):
         await forward()
         for item in exchange.messages:
             item["scheduled_at"] = tick
+
     driver.proxy.inject("leases", add_tick)
     queue.fill(1)
     [event] = driver.connect().consume(queue).wait_for("handling")
@@ -64,7 +65,9 @@ class SlowJobs:
 def slow_jobs(open_sandbox, installation, shared_cluster):
     """Slow handlers mostly wait, so they start early and the other tests of this module run in the meantime."""
     with open_sandbox() as sandbox:
-        yield concurrently(SlowJobs, [Driver(language, installation, sandbox, shared_cluster) for language in LANGUAGES])
+        yield concurrently(
+            SlowJobs, [Driver(language, installation, sandbox, shared_cluster) for language in LANGUAGES]
+        )
 
 
 def test_slow_handlers_start(slow_jobs):
@@ -86,7 +89,10 @@ def test_hung_acknowledgments_do_not_delay_extensions(driver):
         eventually("another acknowledgment hangs", lambda: len(gate.held) >= count)
 
     extensions = len(proxy.settlements("extend", "done"))
-    eventually("the lease is extended or lost", lambda: len(proxy.settlements("extend", "done")) > extensions or client.events["cancelled"])
+    eventually(
+        "the lease is extended or lost",
+        lambda: len(proxy.settlements("extend", "done")) > extensions or client.events["cancelled"],
+    )
     assert client.events["cancelled"] == []
 
 
@@ -117,10 +123,16 @@ def test_handler_errors_fail_only_their_own_message(driver):
     assert cause == "max_failures" and len(detail) == 1024
     assert detail.startswith(f"{kind}: é".ljust(600, "🧉")) and "🧉\n  at " in detail and detail.endswith(")")
     assert dead == {rejected: ("poison", "out of coffee")}
-    assert [error["id"] for error in client.errors(kind)] == 2 * [item["id"] for item in queue.messages() if item["body"] == raising]
+    assert [error["id"] for error in client.errors(kind)] == 2 * [
+        item["id"] for item in queue.messages() if item["body"] == raising
+    ]
     receipts = {item["receipt"] for _, item in driver.proxy.deliveries() if item["body"] == retried}
-    releases = [item for exchange in driver.proxy.exchanges("settlements") for item in exchange.request.get("release", [])]
-    assert {(item["outcome"], item["delay_seconds"]) for item in releases if item["receipt"] in receipts} == {("failed", 2)}
+    releases = [
+        item for exchange in driver.proxy.exchanges("settlements") for item in exchange.request.get("release", [])
+    ]
+    assert {(item["outcome"], item["delay_seconds"]) for item in releases if item["receipt"] in receipts} == {
+        ("failed", 2)
+    }
     [first, *_, last] = [at for at, item in driver.proxy.deliveries() if item["body"] == retried]
     # The queue has no backoff. The margin allows for the nodes' estimates of each other's clocks.
     assert last - first >= 1.5
@@ -203,8 +215,12 @@ def test_handlers_and_leases_are_bounded(driver):
     deliveries = driver.proxy.deliveries()
     message_ids = {item["receipt"]: item["id"] for _, item in deliveries}
     # A lease counts until its acknowledgment has a response. The sort is stable, so the messages in that response come after it.
-    changes = [(exchange.responded_at, set.discard, message_ids[receipt]) for exchange in driver.proxy.exchanges(*SETTLING_OPERATIONS)
-               if exchange.responded_at and exchange.succeeded for receipt in exchange.acks]
+    changes = [
+        (exchange.responded_at, set.discard, message_ids[receipt])
+        for exchange in driver.proxy.exchanges(*SETTLING_OPERATIONS)
+        if exchange.responded_at and exchange.succeeded
+        for receipt in exchange.acks
+    ]
     changes += [(at, set.add, item["id"]) for at, item in deliveries]
     held, peak = set(), 0
     for _, apply, message_id in sorted(changes, key=lambda change: change[0]):
@@ -219,7 +235,10 @@ def test_consumer_waits_at_max_in_flight(driver):
     queue.fill(2)
     client = driver.connect().consume(queue, "wait", concurrency=2)
     client.wait_for("handling")
-    eventually("another poll is open", lambda: any(poll.request["max_messages"] == 1 for poll in driver.proxy.exchanges("leases")))
+    eventually(
+        "another poll is open",
+        lambda: any(poll.request["max_messages"] == 1 for poll in driver.proxy.exchanges("leases")),
+    )
     queue.expect(leased=1, ready=1)
     client.command("finish")
     queue.expect_empty()
@@ -229,12 +248,14 @@ def test_consumer_waits_at_max_in_flight(driver):
 @for_all_clients
 def test_acknowledgments_are_batched(driver):
     """Handlers are instant on any machine, because an acknowledgment is held until every handler that can start has started."""
+
     async def let_handlers_run_first(exchange, forward):
         acknowledged.difference_update(exchange.acks)
         while len(client.events["handling"]) < min(count, len(acknowledged) + concurrency):
             await asyncio.sleep(0.01)
         await until_served(exchange, forward)
         acknowledged.update(exchange.acks)
+
     queue, client, count, concurrency, acknowledged = driver.queue(), driver.connect(), 1000, 100, set()
     queue.fill(count)
     driver.proxy.inject("leases", only_if(lambda exchange: exchange.acks, let_handlers_run_first))
@@ -242,7 +263,14 @@ def test_acknowledgments_are_batched(driver):
     client.stop()
     queue.expect_empty()
     # A request that got no response is a timeout on a stalled machine, and its retry counts instead.
-    assert sum(exchange.responded_at is not None for exchange in driver.proxy.exchanges(*SETTLING_OPERATIONS) if exchange.acks) <= 200
+    assert (
+        sum(
+            exchange.responded_at is not None
+            for exchange in driver.proxy.exchanges(*SETTLING_OPERATIONS)
+            if exchange.acks
+        )
+        <= 200
+    )
 
 
 def suspend_deadlines(driver, client):
@@ -257,12 +285,15 @@ def test_sigterm_while_idle_requeues_what_the_open_poll_has_leased(driver):
         await until_served(exchange, forward)
         if exchange.messages and exchange.request["wait_seconds"]:
             await hang(exchange, forward)
+
     queue = driver.queue()
     driver.proxy.inject("leases", withhold_messages)
     client = driver.connect().consume(queue, signals=True)
     eventually("a poll is open", lambda: driver.proxy.exchanges("leases"))
     queue.fill(1)
-    eventually("the poll has leased the message", lambda: any(poll.messages for poll in driver.proxy.exchanges("leases")))
+    eventually(
+        "the poll has leased the message", lambda: any(poll.messages for poll in driver.proxy.exchanges("leases"))
+    )
     suspend_deadlines(driver, client)
     client.process.terminate()
     client.expect_clean_exit()
@@ -329,17 +360,22 @@ async def until_delivered(exchange, forward):
 @for_all_clients
 def test_busy_consumer_acknowledges_and_receives_in_one_request(driver):
     """The response to the second acknowledgment is dropped. The clock is paused, so no other request is retried."""
+
     def acknowledged():
         return len({receipt for exchange in proxy.exchanges(*SETTLING_OPERATIONS) for receipt in exchange.acks})
 
     async def serve(exchange, forward):
         await (until_delivered if acknowledged() < len(bodies) else until_served)(exchange, forward)
+
     queue, proxy, client = driver.queue(), driver.proxy, driver.connect()
     bodies, drop = queue.fill(4), DropResponses(lambda _: acknowledged() == 2)
     proxy.inject("leases", lambda exchange, forward: drop(exchange, lambda: serve(exchange, forward)))
     suspend_deadlines(driver, client)
     client.consume(queue).wait_for("handling", len(bodies))
-    eventually("the consumer is idle", lambda: acknowledged() == len(bodies) and proxy.exchanges("leases")[-1].request["wait_seconds"])
+    eventually(
+        "the consumer is idle",
+        lambda: acknowledged() == len(bodies) and proxy.exchanges("leases")[-1].request["wait_seconds"],
+    )
     polls = proxy.exchanges("leases")
     client.stop()
     queue.expect_empty()
@@ -369,6 +405,7 @@ def test_acknowledgment_is_sent_by_itself_if_its_receive_is_refused(driver):
 @for_all_clients
 def test_shutdown_requeues_what_an_acknowledgment_has_leased(driver):
     """The acknowledgment is held until the consumer aborts its long poll, which shows that it is stopping."""
+
     async def serve(exchange, forward):
         if exchange.acks:
             await gate(exchange, forward)
@@ -382,6 +419,7 @@ def test_shutdown_requeues_what_an_acknowledgment_has_leased(driver):
                 gate.open()
         else:
             await until_served(exchange, forward)
+
     queue, proxy, client = driver.queue(), driver.proxy, driver.connect()
     bodies, gate, long_poll_open = queue.fill(1), Gate(until_delivered), threading.Event()
     proxy.inject("leases", serve)
@@ -405,4 +443,5 @@ def test_slow_handlers_keep_their_leases_whatever_the_clock_says(slow_jobs):
             client.stop()
             assert client.events["cancelled"] == client.errors("LeaseLost") == []
         assert sorted(body for client in jobs.clients for body in client.bodies()) == sorted(jobs.bodies)
+
     concurrently(finish, slow_jobs)

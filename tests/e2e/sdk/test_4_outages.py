@@ -40,6 +40,7 @@ def send_until_the_deadline(driver, queue, body, wait=lambda client: client.wait
 def test_deadline_interrupts_an_attempt(driver):
     def wait(_):
         eventually("the request hangs", lambda: driver.proxy.exchanges("messages"))
+
     driver.proxy.inject("messages", hang)
     assert send_until_the_deadline(driver, driver.queue(), "tea", wait)["type"] == "OutcomeUnknown"
 
@@ -50,6 +51,7 @@ def test_one_ambiguous_attempt_makes_the_outcome_unknown(driver):
         if len(driver.proxy.exchanges("messages")) == 1:
             raise ConnectionError
         await problem(503, "overloaded")(exchange, forward)
+
     driver.proxy.inject("messages", drop_then_reject)
     error = send_until_the_deadline(driver, driver.queue(), "tea", idempotent=True)
     [dedup_id] = {exchange.request["messages"][0]["dedup_id"] for exchange in driver.proxy.exchanges("messages")}
@@ -68,13 +70,16 @@ def test_send_without_a_majority_reports_whether_it_may_be_stored(drivers):
 
     def send_to_no_node(driver):
         assert send_until_the_deadline(driver, queues[driver], "no node")["type"] == "Unavailable"
+
     kill(drivers, 1, 2)
     kinds = concurrently(send_to_one_node, drivers)
     kill(drivers, 0)
     concurrently(send_to_no_node, drivers)
     restart(drivers, 0, 1, 2)
     for driver, kind in zip(drivers, kinds):
-        assert {item["body"] for item in queues[driver].messages()} <= ({"one node"} if kind == "OutcomeUnknown" else set())
+        assert {item["body"] for item in queues[driver].messages()} <= (
+            {"one node"} if kind == "OutcomeUnknown" else set()
+        )
 
 
 def test_message_is_handled_once_if_its_node_dies_and_the_ack_response_is_dropped(drivers):
@@ -90,13 +95,16 @@ def test_message_is_handled_once_if_its_node_dies_and_the_ack_response_is_droppe
 
     def finish_handler(driver):
         client, extensions = clients[driver], len(driver.proxy.settlements("extend", "done"))
-        eventually("another node extends the lease", lambda: len(driver.proxy.settlements("extend", "done")) > extensions)
+        eventually(
+            "another node extends the lease", lambda: len(driver.proxy.settlements("extend", "done")) > extensions
+        )
         fault = driver.proxy.inject_into_acks(DropResponses())
         client.command("finish")
         queues[driver].expect_empty()
         client.stop()
         assert len(fault.dropped) == 1 and driver.proxy.settlements("ack", "done")
         assert (len(client.bodies()), client.events["cancelled"], client.errors("LeaseLost")) == (1, [], [])
+
     clients = dict(zip(drivers, concurrently(start_handler, drivers)))
     kill(drivers, 1)
     concurrently(finish_handler, drivers)
@@ -124,6 +132,7 @@ def test_running_and_blocking_jobs_outlive_their_node(drivers):
         queue.expect_empty()
         client.stop()
         assert (len(client.bodies()), client.events["cancelled"], client.errors("LeaseLost")) == (2, [], [])
+
     clients = dict(zip(drivers, concurrently(start_jobs, drivers)))
     kill(drivers, 1)
     concurrently(finish_jobs, drivers)
@@ -133,7 +142,9 @@ def test_running_and_blocking_jobs_outlive_their_node(drivers):
 def test_lease_is_extended_through_another_node_if_one_stops_responding(driver):
     """A host that loses power refuses no connection. Failing over must not take the usual 15 seconds, which outlast this lease."""
     queue, proxy = driver.queue(lease_seconds=SHORT_LEASE_SECONDS), driver.proxy
-    proxy.inject("settlements", only_if(lambda exchange: exchange.endpoint == proxy.exchanges("settlements")[0].endpoint, hang))
+    proxy.inject(
+        "settlements", only_if(lambda exchange: exchange.endpoint == proxy.exchanges("settlements")[0].endpoint, hang)
+    )
     queue.fill(1)
     client = driver.connect().consume(queue, "wait")
     client.wait_for("handling")
@@ -156,6 +167,7 @@ def test_consumer_survives_a_cluster_restart_but_not_a_revoked_key(drivers):
         assert clients[driver].wait_for("stopped")[0]["error"]["type"] == "AuthenticationError"
         assert body not in clients[driver].bodies()
         clients[driver].close()
+
     clients = {driver: driver.connect(token=key["secret"]).consume(queues[driver]) for driver in drivers}
     concurrently(deliver, drivers)
     kill(drivers, 0, 1, 2)
@@ -179,7 +191,9 @@ class Pipeline:
     def start_round(self):
         bodies = [uuid.uuid4().hex for _ in range(JOBS_PER_ROUND)]
         self.bodies.update(bodies)
-        self.consumers.append(self.driver.connect_directly().consume(self.queue, signals=True, concurrency=20, prefetch=280))
+        self.consumers.append(
+            self.driver.connect_directly().consume(self.queue, signals=True, concurrency=20, prefetch=280)
+        )
         self.results = self.producer.start_sends(self.queue, [message(body) for body in bodies], parallel=250)
         self.consumers[-1].wait_for("handling", JOBS_PER_ROUND // 10)
 
@@ -192,7 +206,11 @@ class Pipeline:
     def finish(self):
         ids(self.results())
         self.producer.close()
-        eventually("every job is handled", lambda: self.bodies == {body for client in self.consumers for body in client.bodies()}, interval=1)
+        eventually(
+            "every job is handled",
+            lambda: self.bodies == {body for client in self.consumers for body in client.bodies()},
+            interval=1,
+        )
         self.queue.expect_empty()
         self.consumers[-1].process.terminate()
         self.consumers[-1].expect_clean_exit()

@@ -66,8 +66,9 @@ def test_hung_handler_with_a_lost_lease_does_not_fail_its_neighbors(driver):
     """The neighbors start a whole lease later, so they are within their own time limit when the worker gives up."""
     queue, neighbors = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, **NO_RETRY), driver.queue()
     queue.fill(1, action="hang")
-    client = driver.connect().consume({queue, neighbors}, "wait", concurrency=3, prefetch=2, grace=1,
-                                      max_processing=2 * SHORT_LEASE_SECONDS)
+    client = driver.connect().consume(
+        {queue, neighbors}, "wait", concurrency=3, prefetch=2, grace=1, max_processing=2 * SHORT_LEASE_SECONDS
+    )
     [event] = client.wait_for("handling")
     queue.wait_out_leases()
     queue.force_release(event["id"])
@@ -81,7 +82,9 @@ def test_hung_handler_with_a_lost_lease_does_not_fail_its_neighbors(driver):
 def test_worker_continues_if_a_cancelled_handler_stops(driver):
     queue = driver.queue(**NO_RETRY)
     queue.fill(2)
-    client = driver.connect().consume(queue, "wait", max_processing=MAX_PROCESSING_SECONDS, grace=MAX_PROCESSING_SECONDS - 1)
+    client = driver.connect().consume(
+        queue, "wait", max_processing=MAX_PROCESSING_SECONDS, grace=MAX_PROCESSING_SECONDS - 1
+    )
     # The second job outlasts the grace period of the first.
     client.wait_for("cancelled", 2)
     expect_progress(client, queue)
@@ -108,12 +111,14 @@ def test_hung_handler_never_overlaps_with_its_retry_or_successor(drivers, cause,
         eventually("the group continues", lambda: bodies[1] in client.bodies())
         client.stop()
         assert most_running(client, bodies) == 1
+
     concurrently(scenario, drivers)
 
 
 @pytest.mark.parametrize("max_failures", [2, 3])
 def test_crash_dead_letters_no_neighbor_in_any_queue(drivers, max_failures):
     """The first worker dies while it runs every job. Later ones are killed by the crashing job, and restarted."""
+
     def scenario(driver):
         def start(action):
             return driver.connect().consume(set(queues), action, concurrency=16)
@@ -122,7 +127,11 @@ def test_crash_dead_letters_no_neighbor_in_any_queue(drivers, max_failures):
             if workers[-1].process.poll() is not None:
                 workers.append(start("slow"))
             return all(item["state"] == "dead" for queue in queues for item in queue.messages())
-        queues = [driver.queue(lease_seconds=SHORT_LEASE_SECONDS, max_failures=max_failures, backoff_min_seconds=0) for _ in range(2)]
+
+        queues = [
+            driver.queue(lease_seconds=SHORT_LEASE_SECONDS, max_failures=max_failures, backoff_min_seconds=0)
+            for _ in range(2)
+        ]
         healthy = queues[0].fill(4) + queues[1].fill(3)
         workers = [start("wait")]
         workers[0].wait_for("handling", len(healthy))
@@ -133,6 +142,7 @@ def test_crash_dead_letters_no_neighbor_in_any_queue(drivers, max_failures):
         reruns = [event for worker in workers[1:] for event in worker.events["handling"]]
         assert all(event["suspect"] == (event["failure_count"] == max_failures - 1) for event in reruns)
         assert all(len(event["running"]) == 1 for event in reruns if event["suspect"])
+
     concurrently(scenario, drivers)
 
 
@@ -243,7 +253,10 @@ def test_message_that_arrives_during_a_block_runs_once(driver):
     client = driver.connect().consume(queue, concurrency=2)
     bodies = queue.fill(1, action="block later")
     client.wait_for("handling")
-    eventually("another poll is open", lambda: any(poll.request["max_messages"] == 1 for poll in driver.proxy.exchanges("leases")))
+    eventually(
+        "another poll is open",
+        lambda: any(poll.request["max_messages"] == 1 for poll in driver.proxy.exchanges("leases")),
+    )
     client.command("finish")
     client.wait_for("blocking")
     bodies += queue.fill(1)

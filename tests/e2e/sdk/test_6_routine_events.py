@@ -24,6 +24,7 @@ ERROR_PAGES = [
 @pytest.mark.parametrize("host", ["none", "handler", "standalone"])
 def test_signal_drains_the_worker_and_is_not_swallowed(drivers, host, number):
     """The signal goes to the process group, as it does from a terminal."""
+
     def scenario(driver):
         queue = driver.queue()
         queue.fill(2)
@@ -37,6 +38,7 @@ def test_signal_drains_the_worker_and_is_not_swallowed(drivers, host, number):
         assert script.output().count("the host got the signal") == (host == "handler")
         assert "consume returned" in script.output()
         queue.expect(ready=1)
+
     concurrently(scenario, drivers)
 
 
@@ -75,6 +77,7 @@ def test_error_pages_of_a_proxy_stop_neither_a_worker_nor_a_send(driver):
     def refuse_twice(operation, page):
         limit = len(proxy.exchanges(operation)) + 2
         proxy.inject(operation, only_if(lambda _: len(proxy.exchanges(operation)) <= limit, respond(*page)))
+
     queue, proxy = driver.queue(), driver.proxy
     client = driver.connect().consume(queue)
     queue.fill(1)
@@ -95,6 +98,7 @@ def test_finished_job_is_acknowledged_after_error_pages_that_outlast_the_timeout
     def is_down(exchange):
         refused.append(exchange)
         return exchange.arrived_at < refused[0].arrived_at + 2 * timeout
+
     queue, timeout, refused = driver.queue(), 5, []
     driver.proxy.inject_into_acks(only_if(is_down, respond(*ERROR_PAGES[0])))
     queue.fill(1)
@@ -107,7 +111,9 @@ def test_custom_fetch_makes_every_request(drivers):
     queue = driver.queue()
     ids([driver.connect(fetch=True).consume(queue).send(queue, "tea")])
     eventually("the message is acknowledged", lambda: driver.proxy.settlements("ack", "done"))
-    assert all("x-custom-fetch" in exchange.headers for exchange in driver.proxy.exchanges("messages", *SETTLING_OPERATIONS))
+    assert all(
+        "x-custom-fetch" in exchange.headers for exchange in driver.proxy.exchanges("messages", *SETTLING_OPERATIONS)
+    )
 
 
 @for_all_clients
@@ -129,14 +135,19 @@ def test_long_job_runs_once_behind_a_buffering_proxy_that_cuts_long_polls(driver
 @pytest.mark.parametrize(("source", "action"), [("function", "wait"), ("file", "wait"), ("variable", "block")])
 def test_renewed_token_keeps_running_jobs_and_the_worker_alive(drivers, source, action):
     def scenario(driver):
-        queue, path = driver.queue(lease_seconds=SHORT_LEASE_SECONDS), driver.sandbox.directory / f"{driver.language}.token"
+        queue, path = (
+            driver.queue(lease_seconds=SHORT_LEASE_SECONDS),
+            driver.sandbox.directory / f"{driver.language}.token",
+        )
         old, new = driver.create_api_key(), driver.create_api_key()
         path.write_text(f"{old['secret']}\n")
-        client = driver.connect(**{
-            "function": {"token": {"$reader": str(path)}},
-            "file": {"token": None, "token_file": str(path)},
-            "variable": {"token": None, "env": {"TERTULIA_TOKEN_FILE": str(path)}},
-        }[source])
+        client = driver.connect(
+            **{
+                "function": {"token": {"$reader": str(path)}},
+                "file": {"token": None, "token_file": str(path)},
+                "variable": {"token": None, "env": {"TERTULIA_TOKEN_FILE": str(path)}},
+            }[source]
+        )
         bodies = queue.fill(1, action=action)
         client.consume(queue).wait_for("handling")
         path.write_text(f"{new['secret']}\n")
@@ -149,6 +160,7 @@ def test_renewed_token_keeps_running_jobs_and_the_worker_alive(drivers, source, 
         queue.expect_empty()
         assert (client.bodies(), client.events["cancelled"], client.events["stopped"]) == ([*bodies, "tea"], [], [])
         assert not any(key["secret"] in driver.sandbox.log(client.name) for key in (old, new))
+
     concurrently(scenario, drivers)
 
 
@@ -185,7 +197,10 @@ def test_topics_subscriptions_and_schedules_are_declared_like_queues(driver):
         driver.wait_for_warning(client, arguments[-1], setting)
         config = driver.admin.expect(200, "GET", path)["config"]
         assert config[setting] == 3000
-    assert (config["message"]["body"], config["message"]["content_type"]) == ('{"report_kind":"yearly"}', "application/json")
+    assert (config["message"]["body"], config["message"]["content_type"]) == (
+        '{"report_kind":"yearly"}',
+        "application/json",
+    )
     assert client.error_of("ensure_subscription", topic, "audit", ordering="group")["type"] == "Conflict"
 
 
@@ -193,7 +208,12 @@ def test_topics_subscriptions_and_schedules_are_declared_like_queues(driver):
 def test_declaration_must_name_another_owner(driver):
     client, name = driver.connect(), f"other-{uuid.uuid4().hex}"
     owned = [{"name": name, "owner": name}]
-    driver.admin.expect(204, "POST", "/v1/definitions/imports", {"definitions": {"users": [{"name": name}], "queues": owned, "topics": owned}})
+    driver.admin.expect(
+        204,
+        "POST",
+        "/v1/definitions/imports",
+        {"definitions": {"users": [{"name": name}], "queues": owned, "topics": owned}},
+    )
     for method in "ensure_queue", "ensure_topic":
         error = client.error_of(method, name, max_message_bytes=2000)
         assert error["type"] == "Conflict" and f"user `{name}`" in error["text"]
@@ -225,6 +245,9 @@ def test_plain_http_to_another_host_needs_an_explicit_option(driver):
     """Linux routes 0.0.0.0 to the local host, although it is not a loopback address."""
     queue, endpoints = driver.queue(), [url.replace("127.0.0.1", "0.0.0.0") for url in driver.proxy.urls]
     for env in {}, {"TERTULIA_ALLOW_HTTP": "0"}:
-        assert driver.spell("allow_http") in driver.connect(endpoints=endpoints, env=env).events["connected"][0]["error"]["text"]
+        assert (
+            driver.spell("allow_http")
+            in driver.connect(endpoints=endpoints, env=env).events["connected"][0]["error"]["text"]
+        )
     for options in {"allow_http": True}, {"env": {"TERTULIA_ALLOW_HTTP": "1"}}:
         ids([driver.connect(endpoints=endpoints, **options).send(queue, "tea")])

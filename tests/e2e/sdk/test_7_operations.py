@@ -85,6 +85,7 @@ def test_batch_does_not_skip_a_message_of_a_group(driver):
 
     def is_first(exchange):
         return any(item["body"] == "first" for item in exchange.request["messages"])
+
     driver.proxy.inject("messages", only_if(is_first, problem(429, "quota-exceeded", retry_after=HOUR_SECONDS)))
     # It takes time to submit this many, so the later ones have later deadlines.
     batch = [outgoing(body, group="table-4") for body in ["first", *map(str, range(2_000))]]
@@ -111,7 +112,9 @@ def test_published_batch_reaches_the_matching_subscription(driver):
 @for_all_clients
 def test_message_is_sent_for_a_time_rescheduled_and_cancelled(driver):
     queue, client = driver.queue(), driver.connect()
-    sent = client.invoke("send", queue.name, "reminder", deliver_at={"$time": in_hours(30 * 24).isoformat()}, idempotent=True)
+    sent = client.invoke(
+        "send", queue.name, "reminder", deliver_at={"$time": in_hours(30 * 24).isoformat()}, idempotent=True
+    )
     assert hours_until_due(queue) == 30 * 24
     client.invoke("reschedule", queue.name, sent, deliver_at={"$time": in_hours(5).isoformat()})
     assert hours_until_due(queue) == 5
@@ -137,8 +140,15 @@ def test_cancel_with_a_uuid_instead_of_an_id_does_not_succeed(driver):
 def test_usual_types_are_accepted_in_bodies_and_options(driver):
     queue, key, at = driver.queue(), str(uuid.uuid4()), in_hours(1)
     body = {"order": {"$uuid": key}, "at": {"$time": at.isoformat()}}
-    driver.connect().invoke("send", queue.name, body, dedup_id={"$uuid": key}, group={"$uuid": key},
-                            delay={"$duration": HOUR_SECONDS}, ttl={"$duration": 2 * HOUR_SECONDS})
+    driver.connect().invoke(
+        "send",
+        queue.name,
+        body,
+        dedup_id={"$uuid": key},
+        group={"$uuid": key},
+        delay={"$duration": HOUR_SECONDS},
+        ttl={"$duration": 2 * HOUR_SECONDS},
+    )
     [item] = queue.messages()
     stored = json.loads(item["body"])
     assert (stored["order"], item["dedup_id"], item["group_id"]) == (key, key, key)

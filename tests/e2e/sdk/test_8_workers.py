@@ -30,7 +30,9 @@ def test_failure_has_its_frames_and_cause_but_no_values(driver):
     place = r"\(\S*adapter\.\w+:\d+\)"
     assert re.fullmatch(
         rf"TypeError: cannot bill order 17\n  at bill {place}(\n  at .*)*"
-        rf"\nCaused by: \w+: no customer(\n  at {driver.spell('find_customer')} {place}){{6}}", reason), reason
+        rf"\nCaused by: \w+: no customer(\n  at {driver.spell('find_customer')} {place}){{6}}",
+        reason,
+    ), reason
     assert item["error_group"] == "TypeError: cannot bill order #"
     assert body not in reason
 
@@ -59,7 +61,9 @@ def test_blocked_worker_stays_online_and_a_killed_one_does_not(driver):
     killed = driver.connect(worker_name="killed").consume(queue, "hang")
     killed.wait_for("handling")
     killed.process.send_signal(signal.SIGKILL)
-    eventually("one is offline", lambda: summary(queue) == [("blocked", "busy", 1), ("killed", "offline", 1)], interval=1)
+    eventually(
+        "one is offline", lambda: summary(queue) == [("blocked", "busy", 1), ("killed", "offline", 1)], interval=1
+    )
     assert not driver.proxy.exchanges("settlements")
 
 

@@ -22,8 +22,13 @@ def fill(queue, *actions, group=None):
 def expect_states(queue, expected):
     """Waits until the queue holds exactly these bodies, each with this state and number of failures."""
     __tracebackhide__ = True
-    wait_for_value(f"the messages in {queue.name}", lambda: {item["body"]: (item["state"], item["failure_count"]) for item in queue.messages()},
-                   expected, timeout=TIMEOUT_SECONDS, interval=0.2)
+    wait_for_value(
+        f"the messages in {queue.name}",
+        lambda: {item["body"]: (item["state"], item["failure_count"]) for item in queue.messages()},
+        expected,
+        timeout=TIMEOUT_SECONDS,
+        interval=0.2,
+    )
 
 
 @for_all_clients
@@ -44,8 +49,11 @@ def test_full_batches_start_at_once_and_take_one_request_each(driver):
 def test_incomplete_batch_starts_once_its_first_message_has_waited(driver):
     def deliver():
         bodies.extend(queue.fill(1))
-        eventually("the client polls for the rest of the batch",
-                   lambda: any(poll.request["max_messages"] == 10 - len(bodies) for poll in driver.proxy.exchanges("leases")))
+        eventually(
+            "the client polls for the rest of the batch",
+            lambda: any(poll.request["max_messages"] == 10 - len(bodies) for poll in driver.proxy.exchanges("leases")),
+        )
+
     queue, bodies = driver.queue(), []
     driver.proxy.inject("leases", until_served)
     client = driver.connect().pause_clock().consume_batch(queue, max_wait=5)
@@ -128,7 +136,9 @@ def test_exception_fails_only_the_first_message_of_each_ordered_group(driver):
     queue = driver.queue(ordering="group", **NO_RETRY)
     groups = [fill(queue, "return", "raise for batch", group=group) for group in ("table-4", "table-7")]
     driver.connect().consume_batch(queue, size=4, max_wait=FOREVER)
-    expect_states(queue, {first: ("retrying", 1) for first, _ in groups} | {second: ("ready", 0) for _, second in groups})
+    expect_states(
+        queue, {first: ("retrying", 1) for first, _ in groups} | {second: ("ready", 0) for _, second in groups}
+    )
 
 
 @for_all_clients
@@ -152,7 +162,9 @@ def test_group_that_spans_two_batches_waits_for_the_first_and_stops_with_it(driv
 @for_all_clients
 def test_ordered_groups_complete_in_order_although_messages_fail(driver):
     queue = driver.queue(ordering="group", backoff_min_seconds=0)
-    groups = [queue.fill(6, group=group) + fill(queue, "retry", group=group) + queue.fill(6, group=group) for group in "abc"]
+    groups = [
+        queue.fill(6, group=group) + fill(queue, "retry", group=group) + queue.fill(6, group=group) for group in "abc"
+    ]
     client = driver.connect().consume_batch(queue, size=5, max_wait=0.1, concurrency=3)
     queue.expect_empty()
     client.stop()
@@ -160,7 +172,10 @@ def test_ordered_groups_complete_in_order_although_messages_fail(driver):
     for bodies in groups:
         last_runs = {body: index for index, body in enumerate(client.bodies()) if body in bodies}
         assert sorted(last_runs, key=last_runs.get) == bodies
-        assert all(sum(not set(bodies).isdisjoint(batch) for batch in event["running"]) <= 1 for event in client.events["batch"])
+        assert all(
+            sum(not set(bodies).isdisjoint(batch) for batch in event["running"]) <= 1
+            for event in client.events["batch"]
+        )
     assert sum(event["failure_count"] for event in client.events["handling"]) == len(groups)
 
 
@@ -176,16 +191,20 @@ def test_suspect_runs_in_a_batch_of_one(driver):
     queue.expect_empty()
     client.stop()
     assert sorted(map(len, client.batches())) == [1, 1, 4]
-    assert sorted(event["running"] for event in client.events["batch"] if len(event["bodies"]) == 1) == sorted([[body]] for body in suspects)
+    assert sorted(event["running"] for event in client.events["batch"] if len(event["bodies"]) == 1) == sorted(
+        [[body]] for body in suspects
+    )
 
 
 @for_all_clients
 def test_suspect_does_not_overtake_its_ordered_group(driver):
     """The proxy marks the second message, as if only the first had since run without harm."""
+
     async def mark(exchange, forward):
         await forward()
         for item in exchange.messages:
             item["suspect"] = item["body"] == bodies[1]
+
     queue = driver.queue(ordering="group")
     bodies = queue.fill(4, group="table-4")
     driver.proxy.inject("leases", mark)
@@ -216,7 +235,9 @@ def test_max_processing_applies_to_the_whole_batch(driver):
     client = driver.connect().consume_batch(queue, size=3, max_wait=FOREVER, max_processing=1)
     queue.expect(retrying=3, failure_count=1)
     client.stop()
-    assert sorted(error["id"] for error in client.errors("LeaseLost")) == sorted(item["id"] for item in queue.messages())
+    assert sorted(error["id"] for error in client.errors("LeaseLost")) == sorted(
+        item["id"] for item in queue.messages()
+    )
 
 
 @for_all_clients
@@ -227,7 +248,10 @@ def test_batch_that_gives_up_after_a_lost_lease_fails_no_other_message(driver):
     event = client.wait_for("handling", dedup_id=lost)[0]
     queue.force_release(event["id"])
 
-    eventually("the other messages are received again", lambda: len({item["receipt"] for _, item in driver.proxy.deliveries()}) >= 5)
+    eventually(
+        "the other messages are received again",
+        lambda: len({item["receipt"] for _, item in driver.proxy.deliveries()}) >= 5,
+    )
     client.stop()
     expect_states(queue, {before: ("ready", 0), lost: ("retrying", 1), after: ("ready", 0)})
     assert [error["id"] for error in client.errors("LeaseLost")] == [event["id"]]
@@ -238,7 +262,9 @@ def test_shutdown_fails_neither_a_running_nor_an_incomplete_batch(drivers, finis
     def scenario(driver):
         queue = driver.queue()
         queue.fill(5)
-        client = driver.connect().consume_batch(queue, "wait", size=3, max_wait=FOREVER, concurrency=2, grace=3600 if finishes else 1)
+        client = driver.connect().consume_batch(
+            queue, "wait", size=3, max_wait=FOREVER, concurrency=2, grace=3600 if finishes else 1
+        )
         client.wait_for("batch")
         queue.expect(leased=5)
 
@@ -249,6 +275,7 @@ def test_shutdown_fails_neither_a_running_nor_an_incomplete_batch(drivers, finis
         client.expect_clean_exit()
         queue.expect(ready=2 if finishes else 5)
         assert len(client.batches()) == 1
+
     concurrently(scenario, drivers)
 
 
@@ -271,13 +298,17 @@ def test_span_of_a_batch_links_to_every_sender(traced_installation, drivers):
         driver.installation = traced_installation
         queue = driver.queue()
         senders = [uuid.uuid4().hex[:16] for _ in range(2)]
-        calls = [message("tea", idempotent=True) | {"traceparent": f"00-{uuid.uuid4().hex}-{sender}-01"} for sender in senders]
+        calls = [
+            message("tea", idempotent=True) | {"traceparent": f"00-{uuid.uuid4().hex}-{sender}-01"}
+            for sender in senders
+        ]
         ids(driver.connect().start_sends(queue, calls)())
 
         client = driver.connect(spans=True, env={"RECORD_SPANS": "1"}).consume_batch(queue, size=2, max_wait=FOREVER)
         [span] = client.wait_for("span", name=f"process {queue.name}")
         assert (sorted(span["links"]), span["attributes"]["messaging.batch.message_count"]) == (sorted(senders), 2)
         assert span["id"] in client.events["batch"][0]["traceparent"]
+
     concurrently(scenario, drivers)
 
 
@@ -285,6 +316,9 @@ def test_span_of_a_batch_links_to_every_sender(traced_installation, drivers):
 def test_invalid_batch_option_is_named(driver):
     client = driver.connect()
     for name, value in ("size", 0), ("size", 2.5), ("max_wait", -1), ("until_empty", "false"):
-        assert driver.spell(name) in client.error_of("consume_batch", "orders", {"$reader": "unused"}, **{name: value})["text"]
+        assert (
+            driver.spell(name)
+            in client.error_of("consume_batch", "orders", {"$reader": "unused"}, **{name: value})["text"]
+        )
     assert "size" in client.error_of("consume", "orders", {"$reader": "unused"}, size=10)["text"]
     assert driver.proxy.exchanges("leases") == []

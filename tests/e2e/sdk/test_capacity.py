@@ -12,8 +12,10 @@ from .proxy import SETTLING_OPERATIONS, only_if, problem
 
 def expect_in_total(queues, **states):
     """Waits until the queues together hold this many messages in each state, none of which has failed."""
+
     def count():
         return Counter((item["state"], item["failure_count"]) for queue in queues for item in queue.messages())
+
     expected = Counter({(state, 0): number for state, number in states.items()})
     wait_for_value("the states and failure counts", count, expected, timeout=TIMEOUT_SECONDS, interval=0.2)
 
@@ -39,13 +41,17 @@ def test_full_worker_leaves_the_other_jobs_to_an_idle_one(drivers, prefetch):
             client.command("finish")
         expect_in_total(queues)
         eventually("every job is reported", lambda: sorted(full.bodies() + idle.bodies()) == sorted(bodies))
+
     concurrently(scenario, drivers)
 
 
 @for_all_clients
 def test_surplus_of_simultaneous_polls_is_handed_back(driver):
     def open_polls():
-        return [poll for poll in driver.proxy.exchanges("leases") if poll.request["wait_seconds"] and not poll.responded_at]
+        return [
+            poll for poll in driver.proxy.exchanges("leases") if poll.request["wait_seconds"] and not poll.responded_at
+        ]
+
     queues = {driver.queue() for _ in range(3)}
     client = driver.connect().consume(queues, "wait")
     eventually("every queue has a long poll", lambda: len(open_polls()) >= len(queues))
@@ -72,8 +78,9 @@ def test_queues_with_backlogs_take_turns_and_hand_little_back(drivers, concurren
 
         assert sorted(client.bodies()) == sorted(bodies)
         assert len(handed_back(driver.proxy)) <= len(bodies) // 10
-        first_half = Counter(event["handler"] for event in events[:len(bodies) // 2])
+        first_half = Counter(event["handler"] for event in events[: len(bodies) // 2])
         assert min(first_half[queue.name] for queue in queues) >= 5
+
     concurrently(scenario, drivers)
 
 
@@ -90,8 +97,10 @@ def test_idle_queues_cost_a_busy_one_no_slots_and_few_requests(driver):
     busy.expect_empty()
 
     # Most acknowledgments still ask for the next message.
-    acknowledged = {operation: {receipt for exchange in driver.proxy.exchanges(operation) for receipt in exchange.acks}
-                    for operation in SETTLING_OPERATIONS}
+    acknowledged = {
+        operation: {receipt for exchange in driver.proxy.exchanges(operation) for receipt in exchange.acks}
+        for operation in SETTLING_OPERATIONS
+    }
     assert len(acknowledged["leases"]) > len(acknowledged["settlements"])
 
 
@@ -110,7 +119,9 @@ def test_busy_queue_does_not_starve_one_that_was_idle(driver):
 def fail(driver, queue):
     """Makes one queue unavailable, as if its replicas were down."""
     for operation in SETTLING_OPERATIONS:
-        driver.proxy.inject(operation, only_if(lambda exchange: queue.name in exchange.path, problem(503, "not-enough-replicas")))
+        driver.proxy.inject(
+            operation, only_if(lambda exchange: queue.name in exchange.path, problem(503, "not-enough-replicas"))
+        )
 
 
 @for_all_clients

@@ -63,6 +63,7 @@ def started_jobs(script):
 
 def replace_worker(driver, queue, host):
     """Starts a worker and stops it while its jobs run. Returns those jobs and its exit status."""
+
     def has_exited():
         # The process is checked last, so it was also running when the messages were listed.
         leased = sum(item["state"] == "leased" for item in queue.messages())
@@ -79,7 +80,9 @@ def replace_worker(driver, queue, host):
     return started_jobs(script), script.process.returncode
 
 
-@pytest.mark.parametrize(("host", "statuses"), [("standalone", {0}), ("none", {0, -signal.SIGTERM})], ids=["standalone", "hosted"])
+@pytest.mark.parametrize(
+    ("host", "statuses"), [("standalone", {0}), ("none", {0, -signal.SIGTERM})], ids=["standalone", "hosted"]
+)
 def test_deploys_cost_a_slow_job_neither_a_failure_nor_its_place(drivers, host, statuses):
     def scenario(driver):
         queue = driver.queue()
@@ -91,6 +94,7 @@ def test_deploys_cost_a_slow_job_neither_a_failure_nor_its_place(drivers, host, 
             assert sorted(jobs) == sorted((body, "together") for body in oldest)
             assert status in statuses
             queue.expect(ready=len(oldest + backlog))
+
     concurrently(scenario, drivers)
 
 
@@ -174,6 +178,7 @@ def test_handler_keeps_its_lease_after_the_client_has_closed(driver):
 
 def test_keeping_a_lease_does_not_keep_the_process_alive(drivers):
     """`asyncio.run` itself waits for the thread of its handler."""
+
     def scenario(driver):
         queue = driver.queue()
         queue.fill(1)
@@ -181,4 +186,5 @@ def test_keeping_a_lease_does_not_keep_the_process_alive(drivers):
 
         assert start_application(driver, queue).wait(TIMEOUT_SECONDS) == 0
         queue.expect(ready=1)
+
     concurrently(scenario, [driver for driver in drivers if driver.language != "asyncio"])

@@ -56,9 +56,11 @@ def test_full_worker_reports_an_outage_and_then_acknowledges(driver):
 
 def hold_next_acknowledgment(proxy, client):
     """Waits until a worker's acknowledgment has been failing for longer than its lease. Holds up the next attempt, and stops the clock."""
+
     def failing_for():
         times = [exchange.arrived_at for exchange in proxy.exchanges("leases", "settlements") if exchange.acks]
         return times[-1] - times[0] if times else 0
+
     eventually("the attempts outlast the lease", lambda: failing_for() > SHORT_LEASE_SECONDS)
 
     # An extension would revive the lease.
@@ -89,13 +91,19 @@ def test_first_worker_to_reconnect_leaves_the_finished_jobs_of_the_others_alone(
     # The workers reconnect one after the other, while no time passes for those that are done.
     for proxy, client in zip(proxies, clients):
         hold_next_acknowledgment(proxy, client).open()
-        eventually("the acknowledgment has a result", lambda: any(exchange.acks and exchange.results for exchange in proxy.exchanges("settlements")))
+        eventually(
+            "the acknowledgment has a result",
+            lambda: any(exchange.acks and exchange.results for exchange in proxy.exchanges("settlements")),
+        )
     queue.expect_empty()
     assert Counter(body for client in clients for body in client.bodies()) == Counter(bodies)
 
     for proxy, client in zip(proxies, clients):
         polls = len(proxy.exchanges("leases"))
-        eventually("the worker polls again", lambda: client.advance_clock(RETRY_ROUND_SECONDS) or len(proxy.exchanges("leases")) > polls)
+        eventually(
+            "the worker polls again",
+            lambda: client.advance_clock(RETRY_ROUND_SECONDS) or len(proxy.exchanges("leases")) > polls,
+        )
         client.close()
 
 
@@ -154,6 +162,7 @@ def test_shutdown_keeps_the_second_delivery_of_a_running_job(drivers, grace):
 
         client.command("finish")
         queue.expect(ready=1)
+
     concurrently(scenario, drivers)
 
 
@@ -163,6 +172,7 @@ def test_suspect_does_not_displace_the_second_delivery_of_a_running_job(driver):
         await forward()
         for item in exchange.messages:
             item["suspect"] = item["attributes"]["action"] == "return"
+
     driver.proxy.inject("leases", mark)
     queue, client = receive_running_job_again(driver, concurrency=3)
 
@@ -203,7 +213,10 @@ def test_finished_job_runs_once_if_an_open_poll_beats_its_acknowledgment(driver)
     eventually("the acknowledgment is held", lambda: gate.held)
 
     queue.force_release(client.wait_for("handling")[0]["id"])
-    eventually("both deliveries are being acknowledged", lambda: len({receipt for held in gate.held for receipt in held.acks}) == 2)
+    eventually(
+        "both deliveries are being acknowledged",
+        lambda: len({receipt for held in gate.held for receipt in held.acks}) == 2,
+    )
     gate.open()
     queue.expect_empty()
     client.stop()
@@ -218,7 +231,9 @@ def stop_while_acknowledgments_fail(driver, grace):
 
     driver.proxy.inject_into_acks(overloaded)
     client.command("finish")
-    eventually("an acknowledgment has failed", lambda: any(exchange.acks for exchange in driver.proxy.exchanges("settlements")))
+    eventually(
+        "an acknowledgment has failed", lambda: any(exchange.acks for exchange in driver.proxy.exchanges("settlements"))
+    )
     client.command("stop")
     return queue, client
 
@@ -228,8 +243,11 @@ def test_shutdown_acknowledges_for_the_rest_of_its_grace_period(driver):
     def retried_for():
         attempts = driver.proxy.exchanges("settlements")
         return attempts[-1].arrived_at - attempts[0].arrived_at
+
     queue, client = stop_while_acknowledgments_fail(driver, grace=3600)
-    eventually("the attempts outlast the timeout", lambda: retried_for() > 3 * CALL_TIMEOUT_SECONDS or client.events["stopped"])
+    eventually(
+        "the attempts outlast the timeout", lambda: retried_for() > 3 * CALL_TIMEOUT_SECONDS or client.events["stopped"]
+    )
 
     driver.proxy.inject("settlements", None)
     client.expect_clean_exit()

@@ -19,10 +19,30 @@ def test_discovered_ca_vouches_only_for_loopback(sandbox, installation):
     home, numbers = sandbox.directory, itertools.count()
     certificate, key = home / "tertulia-data/ca.pem", home / "tls.key"
     certificate.parent.mkdir()
-    sandbox.check("openssl", [
-        "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/CN=broker",
-        "-addext", f"subjectAltName=DNS:localhost,IP:127.0.0.1,IP:{REMOTE}", "-addext", "basicConstraints=CA:FALSE",
-        "-keyout", key, "-out", certificate], TIMEOUT_SECONDS)
+    sandbox.check(
+        "openssl",
+        [
+            "openssl",
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-nodes",
+            "-subj",
+            "/CN=broker",
+            "-addext",
+            f"subjectAltName=DNS:localhost,IP:127.0.0.1,IP:{REMOTE}",
+            "-addext",
+            "basicConstraints=CA:FALSE",
+            "-keyout",
+            key,
+            "-out",
+            certificate,
+        ],
+        TIMEOUT_SECONDS,
+    )
     node = sandbox.node(HTTP__CERTIFICATE_FILE=certificate, HTTP__KEY_FILE=key)
     node.ca_file = certificate
     node.start().register("alice").expect(201, "PUT", "/v1/queues/q", {})
@@ -34,13 +54,19 @@ def test_discovered_ca_vouches_only_for_loopback(sandbox, installation):
 
     def is_trusted(command, host, **env):
         name = f"client-{next(numbers)}"
-        env |= {"TERTULIA_PROFILE": str(home / "profile.json"), "TERTULIA_ENDPOINT": f"https://{host}:{node.port}",
-                "TERTULIA_TOKEN": node.tokens["alice"], "TERTULIA_PASSWORD": PASSWORD}
+        env |= {
+            "TERTULIA_PROFILE": str(home / "profile.json"),
+            "TERTULIA_ENDPOINT": f"https://{host}:{node.port}",
+            "TERTULIA_TOKEN": node.tokens["alice"],
+            "TERTULIA_PASSWORD": PASSWORD,
+        }
         code, _ = sandbox.run(name, command, TIMEOUT_SECONDS, env, cwd=home)
         assert code == 0 or "certificate" in sandbox.log(name), sandbox.log(name)
         return code == 0
 
-    assert not is_trusted([binary, "bench", "--seconds", "1", "--rate", "1", "--endpoint", f"https://{REMOTE}:{node.port}"], REMOTE)
+    assert not is_trusted(
+        [binary, "bench", "--seconds", "1", "--rate", "1", "--endpoint", f"https://{REMOTE}:{node.port}"], REMOTE
+    )
     # In the second round, a login has copied the file into the profile.
     for command in [*clients, login] * 2:
         assert (is_trusted(command, REMOTE), is_trusted(command, "localhost")) == (False, True), command

@@ -51,6 +51,7 @@ class Project:
     def wait_for(self, pattern):
         def search():
             return re.search(pattern, self.sandbox.log("program"))
+
         eventually(f"the program prints {pattern!r}", lambda: search() or self.process.poll() is not None)
         assert search(), self.sandbox.log("program")
         return search()
@@ -67,14 +68,19 @@ def project(sandbox, packages, installation, cluster):
 
 @pytest.mark.gate
 def test_import_and_require_share_their_classes(project):
-    project.run(project.write("both.cjs", """
+    project.run(
+        project.write(
+            "both.cjs",
+            """
         const assert = require("node:assert/strict");
         for (const name of ["tertulia", "tertulia/testing"]) {
           import(name).then((imported) => {
             assert(!require("node:util").types.isModuleNamespaceObject(require(name)));
             for (const [key, value] of Object.entries(require(name))) assert.equal(imported[key], value, key);
           });
-        }"""))
+        }""",
+        )
+    )
 
 
 def test_types_resolve_from_commonjs_and_es_modules(project):
@@ -90,16 +96,23 @@ def test_types_resolve_from_commonjs_and_es_modules(project):
         }
         console.log(new Message({ drink: "tea" }, { group: "4" }).json().drink);"""
     files = [project.write(name, source) for name in ("app.cts", "app.mts")]
-    project.run("node_modules/typescript/bin/tsc", *"--strict --module node16 --lib es2022 --types node".split(), *files)
+    project.run(
+        "node_modules/typescript/bin/tsc", *"--strict --module node16 --lib es2022 --types node".split(), *files
+    )
     assert "tea" in project.run("app.cjs") and "tea" in project.run("app.mjs")
 
 
 def test_webpack_bundle_keeps_its_lease_while_blocked(project, cluster):
     project.write("worker.mjs", BLOCKING_WORKER)
-    project.run(project.write("bundle.cjs", """
+    project.run(
+        project.write(
+            "bundle.cjs",
+            """
         require("webpack")({ mode: "production", target: "node", entry: "./worker.mjs" }, (error, stats) => {
           if (error || stats.hasErrors() || stats.hasWarnings()) throw error ?? new Error(stats.toString());
-        });"""))
+        });""",
+        )
+    )
     shutil.rmtree(project.directory / "node_modules")
     queue = Queue(administrator(cluster), lease_seconds=SHORT_LEASE_SECONDS)
     queue.fill(1)
@@ -130,11 +143,20 @@ def test_endless_block_ends_only_a_standalone_worker(project, cluster, standalon
 
 def test_express_example_serves_works_and_stops(project, cluster):
     project.env["PORT"] = "0"
-    shutil.copytree(SOURCES / "examples/express", project.directory, dirs_exist_ok=True, ignore=shutil.ignore_patterns("node_modules"))
+    shutil.copytree(
+        SOURCES / "examples/express",
+        project.directory,
+        dirs_exist_ok=True,
+        ignore=shutil.ignore_patterns("node_modules"),
+    )
     project.start("server.mjs")
     port = project.wait_for(r"listening on port (\d+)")[1]
-    request = urllib.request.Request(f"http://127.0.0.1:{port}/signups", b'{"email": "ana@example.com"}', {"content-type": "application/json"})
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=TIMEOUT_SECONDS) as response:
+    request = urllib.request.Request(
+        f"http://127.0.0.1:{port}/signups", b'{"email": "ana@example.com"}', {"content-type": "application/json"}
+    )
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+        request, timeout=TIMEOUT_SECONDS
+    ) as response:
         project.wait_for(f"emailed ana@example.com for job {json.load(response)['job']}")
     project.stop()
     Queue(administrator(cluster), "welcome-emails", lease_seconds=30).expect_empty()
@@ -142,19 +164,34 @@ def test_express_example_serves_works_and_stops(project, cluster):
 
 def test_jest_runs_the_tests_of_the_example_and_the_readme(project):
     """In band, Jest does not exit if the library or its broker leaves a handle open."""
-    shutil.copytree(SOURCES / "examples/express", project.directory, dirs_exist_ok=True, ignore=shutil.ignore_patterns("node_modules"))
+    shutil.copytree(
+        SOURCES / "examples/express",
+        project.directory,
+        dirs_exist_ok=True,
+        ignore=shutil.ignore_patterns("node_modules"),
+    )
     [source] = re.findall(r"```js\n(const \{ startBroker .*?)```", (SOURCES / "typescript/README.md").read_text(), re.S)
     project.write("readme.test.js", source)
-    output = project.run("node_modules/jest/bin/jest.js", "--runInBand", "--cacheDirectory=cache", f"--testTimeout={TIMEOUT_SECONDS * 1000}")
+    output = project.run(
+        "node_modules/jest/bin/jest.js",
+        "--runInBand",
+        "--cacheDirectory=cache",
+        f"--testTimeout={TIMEOUT_SECONDS * 1000}",
+    )
     assert "3 passed, 3 total" in output and "tertulia:" not in output
 
 
 def test_start_broker_explains_why_it_failed(project):
-    project.run(project.write("fail.mjs", """
+    project.run(
+        project.write(
+            "fail.mjs",
+            """
         import { rejects } from "node:assert";
         import { startBroker } from "tertulia/testing";
         await rejects(startBroker({ binary: "missing" }), /TERTULIA_BINARY/);
-        await rejects(startBroker({ definitions: "missing.json" }), /missing.json/);"""))
+        await rejects(startBroker({ definitions: "missing.json" }), /missing.json/);""",
+        )
+    )
 
 
 @pytest.mark.gate

@@ -27,6 +27,7 @@ BATCH_MESSAGES = 100
 def connect(url):
     # The import needs libpq, which the other tests do without.
     import psycopg
+
     return psycopg.connect(url, autocommit=True)
 
 
@@ -36,7 +37,9 @@ def server_command(name):
     program = shutil.which(name, path=os.pathsep.join(directories))
     assert program, "PostgreSQL is not installed; run tests/e2e/run.sh --install-only"
 
-    return ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", program] if os.geteuid() == 0 else [program]
+    return (
+        ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", program] if os.geteuid() == 0 else [program]
+    )
 
 
 @pytest.fixture(scope="module")
@@ -48,9 +51,16 @@ def postgres(open_sandbox):
 
         options = ["--username=shop", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]
         sandbox.check("initdb", [*server_command("initdb"), *options, directory], TIMEOUT_SECONDS, cwd=directory)
-        server = sandbox.spawn("postgres", [*server_command("postgres"), "-D", directory, "-k", directory, "-h", "", "-F"], {}, cwd=directory)
+        server = sandbox.spawn(
+            "postgres",
+            [*server_command("postgres"), "-D", directory, "-k", directory, "-h", "", "-F"],
+            {},
+            cwd=directory,
+        )
         try:
-            eventually("PostgreSQL starts", lambda: server.poll() is not None or "ready to accept" in sandbox.log("postgres"))
+            eventually(
+                "PostgreSQL starts", lambda: server.poll() is not None or "ready to accept" in sandbox.log("postgres")
+            )
             assert server.poll() is None, sandbox.log("postgres")
             yield lambda database: f"postgresql://shop@localhost/{database}?host={directory}"
         finally:
@@ -64,7 +74,9 @@ def application(packages):
     installation = Installation(packages, "outbox")
     installation.link(Requirement("psycopg"))
     (installation.directory / "node_modules/pg").symlink_to(packages.node_modules / "pg")
-    shutil.copytree(EXAMPLE, installation.directory, ignore=shutil.ignore_patterns(".venv", "node_modules"), dirs_exist_ok=True)
+    shutil.copytree(
+        EXAMPLE, installation.directory, ignore=shutil.ignore_patterns(".venv", "node_modules"), dirs_exist_ok=True
+    )
     return installation
 
 
@@ -94,7 +106,7 @@ class Shop:
                 self.db.execute("insert into outbox (group_id, body) values ('ana', %s)", [body])
 
     def column(self, query):
-        return [value for value, in self.db.execute(query)]
+        return [value for (value,) in self.db.execute(query)]
 
     def wait_until_relayed(self):
         eventually("the outbox is empty", lambda: not self.column("select id from outbox where error is null"))

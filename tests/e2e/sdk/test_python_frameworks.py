@@ -41,30 +41,38 @@ def python(packages):
 
 @pytest.fixture
 def queue(cluster):
-    return Queue(administrator(cluster), lease_seconds=SHORT_LEASE_SECONDS, backoff_min_seconds=3600, backoff_max_seconds=3600)
+    return Queue(
+        administrator(cluster), lease_seconds=SHORT_LEASE_SECONDS, backoff_min_seconds=3600, backoff_max_seconds=3600
+    )
 
 
 @pytest.fixture
 def script(sandbox, python, cluster, queue):
     """Returns a function that starts a program on a queue with one message, and waits until it is being handled."""
+
     def start(source, first=""):
         queue.fill(1)
         command = [python, "-u", "-c", first + PRELUDE + WAITING_HANDLER + textwrap.dedent(source), queue.name]
         process = sandbox.spawn("script", command, {"HOME": str(sandbox.directory)} | environment(cluster))
         eventually("the handler starts", lambda: process.poll() is not None or "handling" in sandbox.log("script"))
         return process
+
     return start
 
 
 @contextlib.contextmanager
 def serving(sandbox, command, env, port):
     """Yields an HTTP client for a server, which must then exit on its first SIGTERM."""
+
     def is_ready():
         assert server.poll() is None, sandbox.log("server")
         with contextlib.suppress(httpx.ConnectError):
             return web.get("/orders").is_success
+
     server = sandbox.spawn("server", command, env)
-    with httpx.Client(base_url=f"http://127.0.0.1:{port}", headers={"connection": "close"}, timeout=TIMEOUT_SECONDS, trust_env=False) as web:
+    with httpx.Client(
+        base_url=f"http://127.0.0.1:{port}", headers={"connection": "close"}, timeout=TIMEOUT_SECONDS, trust_env=False
+    ) as web:
         eventually("the server responds", is_ready)
         yield web
     server.terminate()
@@ -73,7 +81,9 @@ def serving(sandbox, command, env, port):
 
 
 def copy_example(sandbox, name):
-    shutil.copytree(SOURCES / "examples" / name, sandbox.directory, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.sqlite3"))
+    shutil.copytree(
+        SOURCES / "examples" / name, sandbox.directory, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.sqlite3")
+    )
 
 
 @pytest.mark.parametrize("worker_class", ["sync", "gevent"])
@@ -86,7 +96,18 @@ def test_django_sends_after_a_commit_and_runs_tasks(sandbox, python, cluster, wo
         sandbox.check("django", [python, "-m", "django", *command.split()], TIMEOUT_SECONDS, env=env)
     worker = sandbox.spawn("worker", [python, "-m", "django", "worker"], env)
     port = sandbox.allocate_ports()
-    gunicorn = [python, "-m", "gunicorn", "-k", worker_class, "-t", "0", "-b", f"127.0.0.1:{port}", "django.core.wsgi:get_wsgi_application()"]
+    gunicorn = [
+        python,
+        "-m",
+        "gunicorn",
+        "-k",
+        worker_class,
+        "-t",
+        "0",
+        "-b",
+        f"127.0.0.1:{port}",
+        "django.core.wsgi:get_wsgi_application()",
+    ]
     with serving(sandbox, gunicorn, env, port) as web:
         assert web.post("/orders/soup").status_code == 400
         assert run_concurrently(10, lambda _: web.post("/orders/tea").status_code) == [200] * 10
@@ -110,7 +131,9 @@ def test_fastapi_consumes_and_exits_on_the_first_sigterm(sandbox, python, cluste
 
 def test_pytest_fixtures_start_a_broker_and_remove_it(sandbox, python):
     copy_example(sandbox, "fastapi")
-    [readme] = [block for block in PYTHON_BLOCK.findall((SOURCES / "python/README.md").read_text()) if "def test_" in block]
+    [readme] = [
+        block for block in PYTHON_BLOCK.findall((SOURCES / "python/README.md").read_text()) if "def test_" in block
+    ]
     files = {
         "test_readme.py": readme + "def test_definitions(tertulia_client): tertulia_client.send('defined', 'tea')",
         "pytest.ini": "[pytest]\ntertulia_definitions = definitions.json",
@@ -128,14 +151,17 @@ def test_pytest_fixtures_start_a_broker_and_remove_it(sandbox, python):
 
 @pytest.mark.gate
 def test_guide_quotes_the_examples():
-    sources = [path.read_text() for name in ("django", "fastapi") for path in (SOURCES / "examples" / name).rglob("*.py")]
+    sources = [
+        path.read_text() for name in ("django", "fastapi") for path in (SOURCES / "examples" / name).rglob("*.py")
+    ]
     for block in PYTHON_BLOCK.findall((ROOT / "docs/frameworks.md").read_text()):
         assert any(block in source for source in sources), block
 
 
 @pytest.mark.parametrize("first", [GEVENT + CONNECT, CONNECT + GEVENT], ids=["patched first", "preloaded"])
 def test_handlers_under_gevent_see_no_event_loop_and_are_cancelled(sandbox, script, queue, first):
-    process = script("""
+    process = script(
+        """
         def handle(message):
             client.ensure_queue(queue)
             print("handling in", asyncio._get_running_loop())
@@ -143,36 +169,57 @@ def test_handlers_under_gevent_see_no_event_loop_and_are_cancelled(sandbox, scri
             raise InterruptedError
         with client:
             client.consume(queue, handle, grace=0)
-    """, first)
+    """,
+        first,
+    )
     process.terminate()
     assert process.wait(TIMEOUT_SECONDS) == 0
     assert sandbox.log("script").endswith("handling in None\n")
     queue.expect(ready=1)
 
 
-@pytest.mark.parametrize(("source", "status"), [
-    pytest.param("""
+@pytest.mark.parametrize(
+    ("source", "status"),
+    [
+        pytest.param(
+            """
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
         tertulia.connect().consume(queue, handle, prefetch=1, grace=3600)
-    """, 7, id="handler that exits"),
-    pytest.param("""
+    """,
+            7,
+            id="handler that exits",
+        ),
+        pytest.param(
+            """
         import socketserver
         threading.Thread(target=socketserver.TCPServer(("127.0.0.1", 0), None).serve_forever).start()
         tertulia.connect().consume(queue, handle, prefetch=1, grace=3600)
-    """, -signal.SIGTERM, id="threaded server"),
-    pytest.param("""
+    """,
+            -signal.SIGTERM,
+            id="threaded server",
+        ),
+        pytest.param(
+            """
         tertulia.connect().consume(queue, handle, prefetch=1, grace=3600)
         threading.Event().wait()
-    """, -signal.SIGTERM, id="server after the worker"),
-    pytest.param("""
+    """,
+            -signal.SIGTERM,
+            id="server after the worker",
+        ),
+        pytest.param(
+            """
         async def main():
             server = await asyncio.start_server(print, "127.0.0.1")
             client = await tertulia.connect_async()
             worker = client.consume(queue, lambda message: asyncio.to_thread(handle, message), prefetch=1, grace=3600)
             await asyncio.gather(worker, server.serve_forever())
         asyncio.run(main())
-    """, -signal.SIGTERM, id="asyncio server"),
-])
+    """,
+            -signal.SIGTERM,
+            id="asyncio server",
+        ),
+    ],
+)
 def test_sigterm_ends_a_host_once_the_worker_has_drained(sandbox, script, queue, source, status):
     process = script(source)
     queue.fill(1)
@@ -184,10 +231,13 @@ def test_sigterm_ends_a_host_once_the_worker_has_drained(sandbox, script, queue,
     queue.expect(ready=1)
 
 
-@pytest.mark.parametrize(("handler", "status"), [
-    pytest.param("lambda message: asyncio.to_thread(handle, message)", 1, id="in an executor"),
-    pytest.param("handle", -signal.SIGKILL, id="on the event loop"),
-])
+@pytest.mark.parametrize(
+    ("handler", "status"),
+    [
+        pytest.param("lambda message: asyncio.to_thread(handle, message)", 1, id="in an executor"),
+        pytest.param("handle", -signal.SIGKILL, id="on the event loop"),
+    ],
+)
 def test_asyncio_script_exits_if_blocking_code_hangs(sandbox, script, queue, handler, status):
     process = script(f"""
         async def main():
@@ -201,13 +251,16 @@ def test_asyncio_script_exits_if_blocking_code_hangs(sandbox, script, queue, han
 
 
 def test_handler_under_gevent_is_acknowledged_after_the_client_has_closed(sandbox, script, queue):
-    process = script("""
+    process = script(
+        """
         signal.signal(signal.SIGTERM, lambda *_: None)
         with tertulia.connect() as client:
             client.consume(queue, handle, grace=0)
         print("closed")
         time.sleep(3600)
-    """, GEVENT)
+    """,
+        GEVENT,
+    )
     process.terminate()
     eventually("the client is closed", lambda: "closed" in sandbox.log("script"))
 

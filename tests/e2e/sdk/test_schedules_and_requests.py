@@ -26,6 +26,7 @@ def config_of(driver, path):
 
 def drop_next_response(operation, proxy):
     """Lets a node serve the next request for `operation`, and drops the response. Returns a function that lists the attempts."""
+
     async def fault(exchange, forward):
         await until_served(exchange, forward)
         if exchange is proxy.exchanges(operation)[first]:
@@ -98,7 +99,10 @@ def test_schedule_calls_survive_lost_responses_and_a_concurrent_deletion(driver)
     async def delete_after_conflict(exchange, forward):
         await forward()
         if exchange.status == 409:
-            await asyncio.to_thread(eventually, "it is deleted", lambda: driver.admin.request("DELETE", path).status in (204, 404))
+            await asyncio.to_thread(
+                eventually, "it is deleted", lambda: driver.admin.request("DELETE", path).status in (204, 404)
+            )
+
     proxy.inject("report", delete_after_conflict)
     client.invoke("update_schedule", queue.name, "report", cron="@yearly", body="recreated")
     assert config_of(driver, path)["message"]["body"] == "recreated"
@@ -130,7 +134,10 @@ def test_request_returns_the_response_of_any_route(driver):
     page = client.invoke("request", "GET", f"{queue.path}/messages?limit=1&include=body")
     assert [item["body"] for item in page["items"]] == [queue.messages()[0]["body"]]
     assert client.invoke("request", "PATCH", queue.path, {"max_failures": 3})["config"]["max_failures"] == 3
-    assert client.invoke("request", "DELETE", f"{queue.path}/messages/{page['items'][0]['id']}", None, safe_to_repeat=True) is None
+    assert (
+        client.invoke("request", "DELETE", f"{queue.path}/messages/{page['items'][0]['id']}", None, safe_to_repeat=True)
+        is None
+    )
     queue.expect(ready=1)
 
     assert client.error_of("request", "GET", "/v1/queues/missing")["type"] == "NotFound"
@@ -186,15 +193,22 @@ def test_unsafe_request_fails_over_only_if_it_had_no_effect(driver):
     send = ["request", "POST", f"{queue.path}/messages", {"messages": [{"body": "tea", "dedup_id": "1"}]}]
 
     proxy.refuse(0)
-    proxy.inject("messages", lambda exchange, forward: (
-        problem(503, "overloaded") if len(proxy.exchanges("messages")) <= 2 else until_served)(exchange, forward))
+    proxy.inject(
+        "messages",
+        lambda exchange, forward: (
+            problem(503, "overloaded") if len(proxy.exchanges("messages")) <= 2 else until_served
+        )(exchange, forward),
+    )
     client.invoke(*send)
     assert [exchange.status for exchange in proxy.exchanges("messages")] == [503, 503, 201]
 
     # A gateway may have forwarded the request. The next call does not go there again.
     broken = proxy.exchanges("messages")[-1].endpoint
     bad_gateway = respond(502, "<h1>Bad Gateway</h1>", {"content-type": "text/html"})
-    proxy.inject("messages", lambda exchange, forward: (bad_gateway if exchange.endpoint == broken else until_served)(exchange, forward))
+    proxy.inject(
+        "messages",
+        lambda exchange, forward: (bad_gateway if exchange.endpoint == broken else until_served)(exchange, forward),
+    )
     assert client.error_of(*send)["type"] == "OutcomeUnknown"
     client.invoke(*send)
     assert [exchange.status for exchange in proxy.exchanges("messages")[3:]] == [502, 201]
@@ -215,8 +229,18 @@ def test_request_never_takes_the_token_to_another_host(driver):
     url = stranger.urls[0]
     host = url.removeprefix("http://")
 
-    paths = [f"{url}/v1/queues", f"//{host}/v1/queues", f"@{host}/v1/queues", f"/\\{host}/v1/queues", ".example.com/v1/queues",
-             "/v1/queues/a/../../queues", "/v1/queues/a/%2E%2e", f"/v1/queues HTTP/1.1\r\nHost: {host}\r\n", "/v1/queues#a", ""]
+    paths = [
+        f"{url}/v1/queues",
+        f"//{host}/v1/queues",
+        f"@{host}/v1/queues",
+        f"/\\{host}/v1/queues",
+        ".example.com/v1/queues",
+        "/v1/queues/a/../../queues",
+        "/v1/queues/a/%2E%2e",
+        f"/v1/queues HTTP/1.1\r\nHost: {host}\r\n",
+        "/v1/queues#a",
+        "",
+    ]
     for path in paths:
         assert "path must" in client.error_of("request", "GET", path)["text"], path
     assert "ASCII" in client.error_of("request", "GET", "/v1/queues", None, if_match=f"*\r\nHost: {host}")["text"]

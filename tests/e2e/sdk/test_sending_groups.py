@@ -42,7 +42,7 @@ def test_batch_for_one_tenant_fills_its_requests(driver):
     results = driver.connect().invoke("send_batch", queue.name, [outgoing(body) for body in bodies])
 
     sent = list(map(bodies_of, driver.proxy.exchanges("messages")))
-    assert sent == [bodies[start:start + BATCH_MESSAGES_MAX] for start in range(0, len(bodies), BATCH_MESSAGES_MAX)]
+    assert sent == [bodies[start : start + BATCH_MESSAGES_MAX] for start in range(0, len(bodies), BATCH_MESSAGES_MAX)]
     assert {item["id"]: item["body"] for item in queue.messages()} == dict(zip(ids(results), bodies))
     expect_one_request_at_a_time(driver.proxy)
 
@@ -81,9 +81,22 @@ def test_group_keeps_its_order_in_a_queue_that_is_full(driver):
     bodies = [body.ljust(40_000 if index % 30 == 10 else 0) for index, body in enumerate(numbers(130))]
     client = driver.connect()
 
-    client.command("invoke", tag="batch", method="send_batch", args=[queue.name, list(map(outgoing, bodies))], options={}, verbatim={})
-    eventually("the queue is full", lambda: any(
-        result.get("code") == "quota-exceeded" for exchange in driver.proxy.exchanges("messages") for result in exchange.results))
+    client.command(
+        "invoke",
+        tag="batch",
+        method="send_batch",
+        args=[queue.name, list(map(outgoing, bodies))],
+        options={},
+        verbatim={},
+    )
+    eventually(
+        "the queue is full",
+        lambda: any(
+            result.get("code") == "quota-exceeded"
+            for exchange in driver.proxy.exchanges("messages")
+            for result in exchange.results
+        ),
+    )
 
     assert [body.strip() for body in drain(driver.admin, queue.path, len(bodies))] == numbers(130)
     assert len(client.wait_for("returned", tag="batch")[0]["value"]) == len(bodies)
@@ -96,10 +109,14 @@ def test_group_keeps_its_order_around_messages_that_fail_their_requests(driver):
 
     results = driver.connect().error_of("send_batch", queue.name, batch)["results"]
 
-    assert {body: result["code"] for body, result in zip(bodies, results) if "code" in result} == dict.fromkeys(invalid, "validation-failed")
+    assert {body: result["code"] for body, result in zip(bodies, results) if "code" in result} == dict.fromkeys(
+        invalid, "validation-failed"
+    )
     assert sum(exchange.status == 422 for exchange in driver.proxy.exchanges("messages")) <= 8 * len(invalid)
     expect_one_request_at_a_time(driver.proxy)
-    assert drain(driver.admin, queue.path, len(bodies) - len(invalid)) == [body for body in bodies if body not in invalid]
+    assert drain(driver.admin, queue.path, len(bodies) - len(invalid)) == [
+        body for body in bodies if body not in invalid
+    ]
 
 
 @for_all_clients
@@ -118,9 +135,19 @@ def test_group_stays_batched_behind_a_proxy_with_a_size_limit(driver):
 def test_batch_that_times_out_stores_only_the_start_of_its_group(driver):
     queue, bodies = driver.queue(ordering="group"), numbers(250)
     client = driver.connect(timeout=5).pause_clock()
-    driver.proxy.inject("messages", lambda exchange, forward: (hang if "100" in bodies_of(exchange) else until_served)(exchange, forward))
+    driver.proxy.inject(
+        "messages",
+        lambda exchange, forward: (hang if "100" in bodies_of(exchange) else until_served)(exchange, forward),
+    )
 
-    client.command("invoke", tag="batch", method="send_batch", args=[queue.name, list(map(outgoing, bodies))], options={}, verbatim={})
+    client.command(
+        "invoke",
+        tag="batch",
+        method="send_batch",
+        args=[queue.name, list(map(outgoing, bodies))],
+        options={},
+        verbatim={},
+    )
     eventually("the second request hangs", lambda: len(driver.proxy.exchanges("messages")) == 2)
     client.advance_clock(5)
 
@@ -135,12 +162,16 @@ def test_batch_that_times_out_stores_only_the_start_of_its_group(driver):
 def test_request_that_is_refused_for_good_leaves_no_gap_in_its_group(driver):
     """Its messages are valid, so the caller can send them again once it has the permission."""
     queue = driver.queue(ordering="group")
-    driver.proxy.inject("messages", only_if(lambda exchange: "100" in bodies_of(exchange), problem(403, "forbidden", retryable=False)))
+    driver.proxy.inject(
+        "messages", only_if(lambda exchange: "100" in bodies_of(exchange), problem(403, "forbidden", retryable=False))
+    )
 
     error = driver.connect().error_of("send_batch", queue.name, list(map(outgoing, numbers(250))))
 
     assert error["type"] == "PermissionDenied"
-    assert [result.get("type") for result in error["results"]] == 100 * [None] + 100 * ["PermissionDenied"] + 50 * ["Unavailable"]
+    assert [result.get("type") for result in error["results"]] == 100 * [None] + 100 * ["PermissionDenied"] + 50 * [
+        "Unavailable"
+    ]
     queue.expect(ready=100)
 
 
@@ -149,7 +180,14 @@ def test_later_sends_wait_for_their_own_group_only(driver):
     queue, client, bodies = driver.queue(ordering="group"), driver.connect(), numbers(150)
     gate = Gate()
     driver.proxy.inject("messages", only_if(lambda exchange: "0" in bodies_of(exchange), gate))
-    client.command("invoke", tag="batch", method="send_batch", args=[queue.name, list(map(outgoing, bodies))], options={}, verbatim={})
+    client.command(
+        "invoke",
+        tag="batch",
+        method="send_batch",
+        args=[queue.name, list(map(outgoing, bodies))],
+        options={},
+        verbatim={},
+    )
     eventually("the first request is held", lambda: gate.held)
 
     last = client.start_sends(queue, [message("last", group="table-4", idempotent=True)])

@@ -36,6 +36,7 @@ def after(seconds, fault):
     async def delayed(exchange, forward):
         await asyncio.sleep(seconds)
         await fault(exchange, forward)
+
     return delayed
 
 
@@ -72,7 +73,11 @@ def test_send_without_a_key_leaves_a_node_that_never_completes_a_handshake(drive
     # A client starts at a random endpoint, so the other one turns it away until it has tried the silent one.
     def has_tried():
         return select.select([silent], [], [], 0)[0]
-    proxy.inject("messages", lambda exchange, forward: (forward() if has_tried() else problem(503, "overloaded")(exchange, forward)))
+
+    proxy.inject(
+        "messages",
+        lambda exchange, forward: forward() if has_tried() else problem(503, "overloaded")(exchange, forward),
+    )
     proxy.inject("livez", answer_probe)
 
     client = driver.connect(endpoints=[proxy.urls[0], f"https://127.0.0.1:{silent.getsockname()[1]}"]).pause_clock()
@@ -93,14 +98,22 @@ def test_written_send_without_a_key_waits_for_a_silent_node_but_holds_up_only_it
 
     def sent_elsewhere():
         return sorted(bodies_of(exchange for exchange in proxy.exchanges("messages") if not is_frozen(exchange)))
-    proxy.inject("messages", lambda exchange, forward: (frozen if is_frozen(exchange) else until_served)(exchange, forward))
+
+    proxy.inject(
+        "messages", lambda exchange, forward: (frozen if is_frozen(exchange) else until_served)(exchange, forward)
+    )
     proxy.inject("livez", lambda exchange, forward: (hang if is_frozen(exchange) else answer_probe)(exchange, forward))
     client = driver.connect().pause_clock()
 
     # One request mixes all kinds of messages, and three more fill the remaining slots.
-    mixed = {"keyed": {"idempotent": True}, "unkeyed": {},
-             "a1": {"group": "a", "idempotent": True}, "a2": {"group": "a"}, "a3": {"group": "a", "idempotent": True},
-             "b1": {"group": "b", "idempotent": True}}
+    mixed = {
+        "keyed": {"idempotent": True},
+        "unkeyed": {},
+        "a1": {"group": "a", "idempotent": True},
+        "a2": {"group": "a"},
+        "a3": {"group": "a", "idempotent": True},
+        "b1": {"group": "b", "idempotent": True},
+    }
     batch = [{"$outgoing": [body, options]} for body, options in mixed.items()]
     client.command("invoke", tag="batch", method="send_batch", args=[queue.name, batch], options={}, verbatim={})
     waiting = []
@@ -141,7 +154,9 @@ def test_sends_with_a_key_leave_a_frozen_node_and_are_stored_once(drivers, clust
     def send(driver, batch):
         client = clients[driver]
         returned = len(client.events["returned"])
-        results = client.start_sends(queues[driver], [message(body, group="a", idempotent=True) for body in batch], parallel=1)
+        results = client.start_sends(
+            queues[driver], [message(body, group="a", idempotent=True) for body in batch], parallel=1
+        )
         advance_until(client, "the sends return", lambda: len(client.events["returned"]) > returned)
         ids(results())
 
@@ -162,7 +177,9 @@ def test_sends_with_a_key_leave_a_frozen_node_and_are_stored_once(drivers, clust
         assert receive_all(queues[driver]) == bodies, driver.language
 
 
-@pytest.mark.parametrize("probe", [answer_probe, after(2, answer_probe), hang], ids=["slow sends", "slow probes", "no probe answered"])
+@pytest.mark.parametrize(
+    "probe", [answer_probe, after(2, answer_probe), hang], ids=["slow sends", "slow probes", "no probe answered"]
+)
 def test_slow_broker_gets_no_request_twice_and_few_probes(drivers, probe):
     def scenario(driver):
         queue, proxy = driver.queue(), driver.proxy
@@ -179,12 +196,15 @@ def test_slow_broker_gets_no_request_twice_and_few_probes(drivers, probe):
         probes = proxy.exchanges("livez")
         assert 0 < max(Counter(exchange.endpoint for exchange in probes).values()) <= time.monotonic() - started + 1
         assert not any("authorization" in exchange.headers for exchange in probes)
+
     concurrently(scenario, drivers)
 
 
 def test_poll_that_is_abandoned_on_a_frozen_node_costs_no_message_anything_when_it_wakes(drivers, cluster):
     queues = {driver: driver.queue() for driver in drivers}
-    workers = dict(zip(drivers, concurrently(lambda driver: start_idle_worker(driver, queues[driver], concurrency=2), drivers)))
+    workers = dict(
+        zip(drivers, concurrently(lambda driver: start_idle_worker(driver, queues[driver], concurrency=2), drivers))
+    )
     reported = {driver: len(connection_errors(client)) for driver, (client, _) in workers.items()}
 
     def fail_over(driver):
@@ -208,7 +228,7 @@ def test_poll_that_is_abandoned_on_a_frozen_node_costs_no_message_anything_when_
 
         assert sorted(client.bodies()) == sorted(sent[driver])
         assert not any(event["suspect"] or event["failure_count"] for event in client.events["handling"])
-        assert connection_errors(client)[reported[driver]:] == []
+        assert connection_errors(client)[reported[driver] :] == []
 
     # The first probe shows that the poll has had time to reach the node.
     concurrently(lambda driver: eventually("the worker probes", lambda: driver.proxy.exchanges("livez")), drivers)
@@ -230,8 +250,12 @@ def test_failover_that_works_reports_no_error(driver):
     # The first poll may already have been refused by the other nodes, so let it end.
     queue.fill(1, action="return")
     queue.expect_empty()
-    eventually("the worker polls again", lambda: any(poll.request["wait_seconds"] and not poll.responded_at
-                                                     for poll in driver.proxy.exchanges("leases")[1:]))
+    eventually(
+        "the worker polls again",
+        lambda: any(
+            poll.request["wait_seconds"] and not poll.responded_at for poll in driver.proxy.exchanges("leases")[1:]
+        ),
+    )
 
     driver.proxy.refuse(1, 2)
     queue.fill(1, action="return")
@@ -252,6 +276,7 @@ def test_failed_handshake_is_reported_as_a_tls_failure(driver):
                 with listener.accept()[0] as connection:
                     connection.recv(1 << 16)
                     connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+
     threading.Thread(target=serve_plain_http, daemon=True).start()
 
     client = driver.connect(endpoints=[f"https://127.0.0.1:{listener.getsockname()[1]}"]).consume("orders")
@@ -275,7 +300,9 @@ asyncio.run(client.close())
 @pytest.mark.gate
 def test_second_event_loop_is_refused_before_anything_is_sent(drivers, installation, sandbox, cluster):
     queue = drivers[0].queue()
-    output = sandbox.check("loops", [installation.python, "-c", SECOND_LOOP, queue.name], TIMEOUT_SECONDS, env=environment(cluster))
+    output = sandbox.check(
+        "loops", [installation.python, "-c", SECOND_LOOP, queue.name], TIMEOUT_SECONDS, env=environment(cluster)
+    )
 
     assert ["event loop that first used it" in line for line in output.splitlines()] == [True] * 3, output
     assert [item["body"] for item in queue.messages()] == ["first"]

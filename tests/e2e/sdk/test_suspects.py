@@ -29,6 +29,7 @@ def test_killed_worker_leaves_no_suspects(driver):
 @pytest.mark.parametrize("expiries", [1, 2])
 def test_interrupted_jobs_run_before_the_backlog(drivers, expiries):
     """After two expiries they are suspects. Those that wait for their turn are handed back, and must keep their place."""
+
     def scenario(driver):
         queue = driver.queue(backoff_min_seconds=0)
         interrupted = queue.fill(5)
@@ -40,7 +41,7 @@ def test_interrupted_jobs_run_before_the_backlog(drivers, expiries):
         queue.expect_empty()
         client.stop()
         assert sorted(client.bodies()) == sorted(interrupted + backlog)
-        assert set(interrupted) <= set(client.bodies()[:len(backlog) // 2])
+        assert set(interrupted) <= set(client.bodies()[: len(backlog) // 2])
         assert {event["failure_count"] for event in client.events["handling"]} == {0, expiries}
 
         suspects = [event for event in client.events["handling"] if event["suspect"]]
@@ -48,6 +49,7 @@ def test_interrupted_jobs_run_before_the_backlog(drivers, expiries):
         log = isolation_log(driver, client)
         assert len(log) == len(suspects)
         assert all(event["uuid"] in line and queue.name in line for event, line in zip(suspects, log))
+
     concurrently(scenario, drivers)
 
 
@@ -69,7 +71,10 @@ def test_postponed_job_is_no_longer_a_suspect(driver):
 @for_all_clients
 def test_worker_without_suspects_uses_long_polls_for_every_queue(driver):
     def waits():
-        return [poll.request["wait_seconds"] for poll in driver.proxy.exchanges("leases") if poll.request["wait_seconds"]]
+        return [
+            poll.request["wait_seconds"] for poll in driver.proxy.exchanges("leases") if poll.request["wait_seconds"]
+        ]
+
     queues = {driver.queue() for _ in range(3)}
     driver.connect().consume(queues)
 

@@ -92,6 +92,7 @@ def test_failing_request_is_not_an_empty_queue(drivers, request_kind):
                 return await forward()
             failed.append(exchange)
             await problem(503, "not-enough-replicas")(exchange, forward)
+
         queue, failed, recovered = driver.queue(), [], False
         if request_kind == "acknowledgment":
             queue.fill(1)
@@ -100,12 +101,16 @@ def test_failing_request_is_not_an_empty_queue(drivers, request_kind):
             driver.proxy.inject("leases" if request_kind == "poll" else queue.name, fail)
 
         client = driver.connect(timeout=3).consume(queue, concurrency=2, until_empty=True)
-        eventually("the requests fail for a while", lambda: client.events["stopped"] or failed and failed[-1].arrived_at > failed[0].arrived_at + 8)
+        eventually(
+            "the requests fail for a while",
+            lambda: client.events["stopped"] or failed and failed[-1].arrived_at > failed[0].arrived_at + 8,
+        )
         assert client.events["stopped"] == []
 
         recovered = True
         client.expect_clean_exit()
         assert queue.messages() == []
+
     concurrently(scenario, drivers)
 
 

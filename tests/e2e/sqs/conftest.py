@@ -45,7 +45,9 @@ def signed(node, key):
 @pytest.fixture(scope="package")
 def create_queue(sqs):
     """A function that creates a queue with a unique name and the given SQS attributes, and returns its URL."""
+
     def create(fifo=False, **attributes):
         attributes = {name: str(value) for name, value in attributes.items()} | ({"FifoQueue": "true"} if fifo else {})
         return sqs.create_queue(QueueName=unique_name() + (".fifo" if fifo else ""), Attributes=attributes)["QueueUrl"]
+
     return create

@@ -54,19 +54,37 @@ def _session():
 
 def boto_client(node, key, endpoint=None, attempts=1, service="sqs", **config):
     """Returns a boto3 client. By default it neither retries nor validates requests, so that the node sees bad input."""
-    defaults = {"retries": {"mode": "standard", "total_max_attempts": attempts}, "parameter_validation": False, "proxies": {}}
+    defaults = {
+        "retries": {"mode": "standard", "total_max_attempts": attempts},
+        "parameter_validation": False,
+        "proxies": {},
+    }
     return _session().client(
-        service, REGION, endpoint_url=endpoint or node.url, verify=str(node.ca_file), config=Config(**defaults | config),
-        aws_access_key_id=key["access_key_id"], aws_secret_access_key=key["secret_access_key"])
+        service,
+        REGION,
+        endpoint_url=endpoint or node.url,
+        verify=str(node.ca_file),
+        config=Config(**defaults | config),
+        aws_access_key_id=key["access_key_id"],
+        aws_secret_access_key=key["secret_access_key"],
+    )
 
 
 def client_environment(node, key, endpoint, directory):
     """Returns the environment variables for a program that uses an AWS SDK and runs in `directory`."""
     return {
-        "PATH": os.environ["PATH"], "HOME": str(directory), "AWS_ENDPOINT_URL_SQS": endpoint, "AWS_REGION": REGION,
-        "AWS_DEFAULT_REGION": REGION, "AWS_ACCESS_KEY_ID": key["access_key_id"], "AWS_SECRET_ACCESS_KEY": key["secret_access_key"],
-        "AWS_CA_BUNDLE": str(node.ca_file), "NODE_EXTRA_CA_CERTS": str(node.ca_file), "AWS_MAX_ATTEMPTS": "20",
-        "AWS_ENDPOINT_URL_SNS": endpoint, "AWS_ENDPOINT_URL_STS": endpoint,
+        "PATH": os.environ["PATH"],
+        "HOME": str(directory),
+        "AWS_ENDPOINT_URL_SQS": endpoint,
+        "AWS_REGION": REGION,
+        "AWS_DEFAULT_REGION": REGION,
+        "AWS_ACCESS_KEY_ID": key["access_key_id"],
+        "AWS_SECRET_ACCESS_KEY": key["secret_access_key"],
+        "AWS_CA_BUNDLE": str(node.ca_file),
+        "NODE_EXTRA_CA_CERTS": str(node.ca_file),
+        "AWS_MAX_ATTEMPTS": "20",
+        "AWS_ENDPOINT_URL_SNS": endpoint,
+        "AWS_ENDPOINT_URL_STS": endpoint,
     }
 
 
@@ -108,11 +126,15 @@ class SignedClient:
     def json(self, action, body, **options):
         """Calls an action in the JSON protocol. A `body` of bytes is sent unchanged."""
         headers = {"content-type": "application/x-amz-json-1.0", "x-amz-target": f"AmazonSQS.{action}"}
-        return self.request("POST", "/", body if isinstance(body, bytes) else json.dumps(body).encode(), headers, **options)
+        return self.request(
+            "POST", "/", body if isinstance(body, bytes) else json.dumps(body).encode(), headers, **options
+        )
 
     def query(self, action, parameters=(), method="POST", path="/", **options):
         """Calls an action in the Query protocol. Use `xml` to parse the response."""
-        form = urllib.parse.urlencode({"Action": action, "Version": "2012-11-05"} | dict(parameters), quote_via=urllib.parse.quote)
+        form = urllib.parse.urlencode(
+            {"Action": action, "Version": "2012-11-05"} | dict(parameters), quote_via=urllib.parse.quote
+        )
         if method == "GET":
             return self.request(method, f"{path}?{form}", **options)
         return self.request(method, path, form.encode(), {"content-type": FORM}, **options)
@@ -142,6 +164,14 @@ def example(heading):
 
 def allow(topic, queue="inbox"):
     """Returns a queue policy that lets `topic` send to `queue`."""
-    return json.dumps({"Statement": {
-        "Effect": "Allow", "Principal": "*", "Action": "sqs:SendMessage", "Resource": f"arn:aws:sqs:*:*:{queue}",
-        "Condition": {"ArnLike": {"aws:SourceArn": f"arn:aws:sns:*:*:{topic}"}}}})
+    return json.dumps(
+        {
+            "Statement": {
+                "Effect": "Allow",
+                "Principal": "*",
+                "Action": "sqs:SendMessage",
+                "Resource": f"arn:aws:sqs:*:*:{queue}",
+                "Condition": {"ArnLike": {"aws:SourceArn": f"arn:aws:sns:*:*:{topic}"}},
+            }
+        }
+    )

@@ -46,8 +46,11 @@ def create_dispatched_queue(node, sqs, prefix, fifo):
     attributes = {"VisibilityTimeout": "5", "DelaySeconds": "1"} | ({"FifoQueue": "true"} if fifo else {})
 
     def attempt():
-        name = queue_name(sqs.create_queue(QueueName=unique_name(prefix) + ".fifo" * fifo, Attributes=attributes)["QueueUrl"])
+        name = queue_name(
+            sqs.create_queue(QueueName=unique_name(prefix) + ".fifo" * fifo, Attributes=attributes)["QueueUrl"]
+        )
         return client.expect(200, "GET", f"/v1/queues/{name}")["stats"]["replicas"][0]["node"] == node_id and name
+
     return wait_until(f"{node.name} dispatches a new queue", attempt, TIMEOUT_SECONDS, interval=0)
 
 
@@ -68,7 +71,10 @@ def test_clients_lose_nothing_and_keep_order_when_a_node_is_killed(sandbox, node
     queues, producers, consumers = [], {}, {}
 
     def spawn(name, command, queue_names):
-        return sandbox.spawn(name, command, env | tripwire | {"QUEUES": queue_names, "GROUP_COUNT": str(GROUP_COUNT)}, cwd=directory)
+        return sandbox.spawn(
+            name, command, env | tripwire | {"QUEUES": queue_names, "GROUP_COUNT": str(GROUP_COUNT)}, cwd=directory
+        )
+
     for name, command in PROGRAMS.items():
         queues += [create_dispatched_queue(victim, sqs, name, fifo) for fifo in (False, True)]
         both = ",".join(queues[-2:])
@@ -84,6 +90,7 @@ def test_clients_lose_nothing_and_keep_order_when_a_node_is_killed(sandbox, node
         def pending():
             assert {name: it.returncode for name, it in (producers | consumers).items() if it.poll()} == {}
             return [queue for queue in queues if not condition(queue)]
+
         wait_until(lambda: f"{description}: {pending()}", lambda: not pending(), TIMEOUT_SECONDS, interval=0.2)
 
     wait_for_each_queue("the first message is handled", lambda queue: numbers(queue, "handled"))
@@ -94,7 +101,9 @@ def test_clients_lose_nothing_and_keep_order_when_a_node_is_killed(sandbox, node
     wait_for_each_queue("sends continue", lambda queue: len(numbers(queue, "sent")) >= targets[queue])
     (directory / "stop").touch()
     assert {name: it.returncode for name, it in producers.items() if it.wait(TIMEOUT_SECONDS)} == {}
-    wait_for_each_queue("every message is handled", lambda queue: set(numbers(queue, "handled")) == set(numbers(queue, "sent")))
+    wait_for_each_queue(
+        "every message is handled", lambda queue: set(numbers(queue, "handled")) == set(numbers(queue, "sent"))
+    )
     wait_for_each_queue("every message is deleted", lambda queue: is_empty(sqs, queue))
     for queue in queues:
         sent, handled = numbers(queue, "sent"), numbers(queue, "handled")
@@ -102,5 +111,7 @@ def test_clients_lose_nothing_and_keep_order_when_a_node_is_killed(sandbox, node
         if queue.endswith(".fifo"):
             # A message may be redelivered, but it is never handled before the earlier messages of its group.
             for group in range(GROUP_COUNT):
-                assert [n for n in dict.fromkeys(handled) if n % GROUP_COUNT == group] == sent[group::GROUP_COUNT], queue
+                assert [n for n in dict.fromkeys(handled) if n % GROUP_COUNT == group] == sent[group::GROUP_COUNT], (
+                    queue
+                )
     assert sandbox.panics() == []

@@ -28,8 +28,13 @@ def attributes_md5(attributes):
         return struct.pack(">I", len(data)) + data
 
     def encode(name, attribute):
-        value = b"\2" + framed(attribute["BinaryValue"]) if "BinaryValue" in attribute else b"\1" + framed(attribute["StringValue"].encode())
+        value = (
+            b"\2" + framed(attribute["BinaryValue"])
+            if "BinaryValue" in attribute
+            else b"\1" + framed(attribute["StringValue"].encode())
+        )
         return framed(name.encode()) + framed(attribute["DataType"].encode()) + value
+
     return md5(b"".join(encode(*item) for item in sorted(attributes.items())))
 
 
@@ -46,11 +51,15 @@ def bodies(client, url):
 
 
 def receive(sqs, url):
-    return sqs.receive_message(QueueUrl=url, WaitTimeSeconds=20, AttributeNames=["All"], MessageAttributeNames=["All"])["Messages"][0]
+    return sqs.receive_message(QueueUrl=url, WaitTimeSeconds=20, AttributeNames=["All"], MessageAttributeNames=["All"])[
+        "Messages"
+    ][0]
 
 
 def send_fifo(sqs, url, body, dedup_id="id", group="g", **fields):
-    response = sqs.send_message(QueueUrl=url, MessageBody=body, MessageDeduplicationId=dedup_id, MessageGroupId=group, **fields)
+    response = sqs.send_message(
+        QueueUrl=url, MessageBody=body, MessageDeduplicationId=dedup_id, MessageGroupId=group, **fields
+    )
     assert response["MD5OfMessageBody"] == md5(body.encode())
     return response["MessageId"], int(response["SequenceNumber"])
 
@@ -62,16 +71,27 @@ def trace(header):
 @pytest.mark.gate
 def test_typed_attributes_cross_both_apis(sqs, client, create_queue):
     source, target = create_queue(), create_queue()
-    sent = sqs.send_message(QueueUrl=source, MessageBody="body", MessageAttributes=ATTRIBUTES, MessageSystemAttributes=trace(TRACE))
-    assert (sent["MD5OfMessageAttributes"], sent["MD5OfMessageSystemAttributes"]) == (attributes_md5(ATTRIBUTES), attributes_md5(trace(TRACE)))
+    sent = sqs.send_message(
+        QueueUrl=source, MessageBody="body", MessageAttributes=ATTRIBUTES, MessageSystemAttributes=trace(TRACE)
+    )
+    assert (sent["MD5OfMessageAttributes"], sent["MD5OfMessageSystemAttributes"]) == (
+        attributes_md5(ATTRIBUTES),
+        attributes_md5(trace(TRACE)),
+    )
     [message] = browse(client, source)
     assert message["uuid"] == sent["MessageId"] == str(uuid.UUID(sent["MessageId"], version=4))
-    assert (message["attributes"]["blob"], message["attribute_types"]) == ("AP8=", {"price": "Number.eur", "blob": "Binary"})
+    assert (message["attributes"]["blob"], message["attribute_types"]) == (
+        "AP8=",
+        {"price": "Number.eur", "blob": "Binary"},
+    )
 
     copy = {field: message[field] for field in ("body", "attributes", "attribute_types", "aws_trace_header")}
     client.expect(201, "POST", f"{path(target)}/messages", {"messages": [copy]})
     received = receive(sqs, target)
-    assert (received["MessageAttributes"], received["MD5OfMessageAttributes"]) == (ATTRIBUTES, sent["MD5OfMessageAttributes"])
+    assert (received["MessageAttributes"], received["MD5OfMessageAttributes"]) == (
+        ATTRIBUTES,
+        sent["MD5OfMessageAttributes"],
+    )
     assert received["Attributes"]["AWSTraceHeader"] == TRACE
 
 
@@ -92,21 +112,26 @@ def test_message_of_one_mib_fits_exactly(sqs, create_queue):
     with raises("InvalidParameterValue"):
         sqs.send_message(QueueUrl=url, MessageBody="ab", MessageAttributes=attributes)
     with raises("AWS.SimpleQueueService.BatchRequestTooLong"):
-        sqs.send_message_batch(QueueUrl=url, Entries=[{"Id": "1", "MessageBody": "a" * MIB}, {"Id": "2", "MessageBody": "a"}])
+        sqs.send_message_batch(
+            QueueUrl=url, Entries=[{"Id": "1", "MessageBody": "a" * MIB}, {"Id": "2", "MessageBody": "a"}]
+        )
 
 
-@pytest.mark.parametrize(("fifo", "fields", "code"), [
-    (False, {"MessageBody": ""}, "MissingParameter"),
-    (False, {"MessageBody": "\1"}, "InvalidMessageContents"),
-    (False, {"DelaySeconds": 901}, "InvalidParameterValue"),
-    (False, {"MessageGroupId": "a b"}, "InvalidParameterValue"),
-    (False, {"MessageDeduplicationId": "id"}, "InvalidParameterValue"),
-    (False, {"MessageAttributes": {f"k{n}": ATTRIBUTES["price"] for n in range(11)}}, "InvalidParameterValue"),
-    (False, {"MessageSystemAttributes": {"SenderId": ATTRIBUTES["price"]}}, "InvalidParameterValue"),
-    (True, {"MessageDeduplicationId": "id"}, "MissingParameter"),
-    (True, {"MessageGroupId": "g"}, "InvalidParameterValue"),
-    (True, {"MessageGroupId": "g", "MessageDeduplicationId": "id", "DelaySeconds": 1}, "InvalidParameterValue"),
-])
+@pytest.mark.parametrize(
+    ("fifo", "fields", "code"),
+    [
+        (False, {"MessageBody": ""}, "MissingParameter"),
+        (False, {"MessageBody": "\1"}, "InvalidMessageContents"),
+        (False, {"DelaySeconds": 901}, "InvalidParameterValue"),
+        (False, {"MessageGroupId": "a b"}, "InvalidParameterValue"),
+        (False, {"MessageDeduplicationId": "id"}, "InvalidParameterValue"),
+        (False, {"MessageAttributes": {f"k{n}": ATTRIBUTES["price"] for n in range(11)}}, "InvalidParameterValue"),
+        (False, {"MessageSystemAttributes": {"SenderId": ATTRIBUTES["price"]}}, "InvalidParameterValue"),
+        (True, {"MessageDeduplicationId": "id"}, "MissingParameter"),
+        (True, {"MessageGroupId": "g"}, "InvalidParameterValue"),
+        (True, {"MessageGroupId": "g", "MessageDeduplicationId": "id", "DelaySeconds": 1}, "InvalidParameterValue"),
+    ],
+)
 def test_invalid_send_is_rejected(sqs, client, create_queue, fifo, fields, code):
     url = create_queue(fifo)
     with raises(code):
@@ -118,9 +143,15 @@ def test_invalid_send_is_rejected(sqs, client, create_queue, fifo, fields, code)
 def test_batch_has_one_result_per_entry(sqs, client, create_queue):
     url = create_queue(fifo=True, MaximumMessageSize=1024)
     messages = [("\1", "a"), ("x" * 1025, "a"), ("first", "a"), ("first", "a"), ("other", "a"), ("second", "b")]
-    entries = [{"Id": str(n), "MessageBody": body, "MessageDeduplicationId": key, "MessageGroupId": "g"} for n, (body, key) in enumerate(messages)]
+    entries = [
+        {"Id": str(n), "MessageBody": body, "MessageDeduplicationId": key, "MessageGroupId": "g"}
+        for n, (body, key) in enumerate(messages)
+    ]
     response = sqs.send_message_batch(QueueUrl=url, Entries=entries)
-    assert [(it["Id"], it["Code"]) for it in response["Failed"]] == [("0", "InvalidMessageContents"), ("1", "InvalidParameterValue")]
+    assert [(it["Id"], it["Code"]) for it in response["Failed"]] == [
+        ("0", "InvalidMessageContents"),
+        ("1", "InvalidParameterValue"),
+    ]
     first, repeated, other, second = [(int(it["SequenceNumber"]), it["MessageId"]) for it in response["Successful"]]
     assert first == repeated == other and first[0] < second[0]
     assert bodies(client, url) == ["first", "second"]
@@ -129,8 +160,14 @@ def test_batch_has_one_result_per_entry(sqs, client, create_queue):
 @pytest.mark.gate
 def test_send_in_the_query_protocol(signed, client, create_queue):
     url = create_queue()
-    attribute = {"MessageAttribute.1.Name": "blob", "MessageAttribute.1.Value.DataType": "Binary", "MessageAttribute.1.Value.BinaryValue": "AP8="}
-    response = xml(signed.query("SendMessage", {"QueueUrl": url, "MessageBody": "1 + 1", "DelaySeconds": "0"} | attribute))
+    attribute = {
+        "MessageAttribute.1.Name": "blob",
+        "MessageAttribute.1.Value.DataType": "Binary",
+        "MessageAttribute.1.Value.BinaryValue": "AP8=",
+    }
+    response = xml(
+        signed.query("SendMessage", {"QueueUrl": url, "MessageBody": "1 + 1", "DelaySeconds": "0"} | attribute)
+    )
     assert response.findtext(".//MD5OfMessageAttributes") == attributes_md5({"blob": ATTRIBUTES["blob"]})
     assert [(it["uuid"], it["body"]) for it in browse(client, url)] == [(response.findtext(".//MessageId"), "1 + 1")]
 
@@ -173,7 +210,9 @@ def test_uuid_survives_dead_lettering_redrive_and_move(client):
     queue, dead, other = (unique_name() for _ in range(3))
     for name, settings in [(dead, {}), (other, {}), (queue, {"dead_letter_queue": dead, "dedup_scope": "queue"})]:
         client.expect(201, "PUT", f"/v1/queues/{name}", settings)
-    [sent] = client.expect(201, "POST", f"{path(queue)}/messages", {"messages": [{"body": "x", "dedup_id": "id"}]})["results"]
+    [sent] = client.expect(201, "POST", f"{path(queue)}/messages", {"messages": [{"body": "x", "dedup_id": "id"}]})[
+        "results"
+    ]
 
     def lease_and_release(name, outcome):
         [message] = client.expect(200, "POST", f"{path(name)}/leases", {"wait_seconds": 30})["messages"]

@@ -20,7 +20,9 @@ def create_topic(client, links, suffix="", **settings):
     topic = unique_name("topic") + suffix
     client.expect(201, "PUT", f"/v1/topics/{topic}", settings)
     for index, (url, link) in enumerate(links.items()):
-        client.expect(201, "PUT", f"/v1/topics/{topic}/subscriptions/link{index}", {"deliver_to": queue_name(url)} | link)
+        client.expect(
+            201, "PUT", f"/v1/topics/{topic}/subscriptions/link{index}", {"deliver_to": queue_name(url)} | link
+        )
     return topic
 
 
@@ -30,7 +32,8 @@ def publish(client, topic, status=range(200, 202), **message):
 
 def receive(sqs, url, **options):
     [message] = sqs.receive_message(
-        QueueUrl=url, WaitTimeSeconds=20, AttributeNames=["All"], MessageAttributeNames=["All"], **options)["Messages"]
+        QueueUrl=url, WaitTimeSeconds=20, AttributeNames=["All"], MessageAttributeNames=["All"], **options
+    )["Messages"]
     assert message["MD5OfBody"] == hashlib.md5(message["Body"].encode()).hexdigest()
     return message
 
@@ -43,14 +46,27 @@ def browse(client, url):
 def test_only_sqs_clients_see_the_envelope(node, sqs, client, create_queue):
     wrapped, raw = create_queue(), create_queue()
     topic = create_topic(client, {wrapped: {"envelope": True}, raw: {}})
-    [sent] = publish(client, topic, body='{"é": 1}', subject="Hi", aws_trace_header=TRACE,
-                     attributes={"text": "a", "blob": "AP8="}, attribute_types={"blob": "Binary"})["results"]
+    [sent] = publish(
+        client,
+        topic,
+        body='{"é": 1}',
+        subject="Hi",
+        aws_trace_header=TRACE,
+        attributes={"text": "a", "blob": "AP8="},
+        attribute_types={"blob": "Binary"},
+    )["results"]
     message = receive(sqs, wrapped)
     [plain] = browse(client, wrapped)
     assert (plain["body"], plain["subject"]) == ('{"é": 1}', "Hi")
     assert json.loads(message["Body"]) == {
-        "Type": "Notification", "MessageId": sent["uuid"], "TopicArn": ARN_PREFIX + topic, "Subject": "Hi",
-        "Message": plain["body"], "Timestamp": plain["sent_at"], "SignatureVersion": "1", "Signature": "unsigned",
+        "Type": "Notification",
+        "MessageId": sent["uuid"],
+        "TopicArn": ARN_PREFIX + topic,
+        "Subject": "Hi",
+        "Message": plain["body"],
+        "Timestamp": plain["sent_at"],
+        "SignatureVersion": "1",
+        "Signature": "unsigned",
         "SigningCertURL": f"{node.url}/SimpleNotificationService-unsigned.pem",
         "UnsubscribeURL": f"{node.url}/?Action=Unsubscribe&SubscriptionArn={ARN_PREFIX}{topic}:link0",
         "MessageAttributes": {"text": {"Type": "String", "Value": "a"}, "blob": {"Type": "Binary", "Value": "AP8="}},
@@ -108,10 +124,15 @@ def test_fifo_topic_deduplicates_across_publishers(node, sqs, client, create_que
     assert (second["status"], second["uuid"]) == ("duplicate", first["uuid"])
     message = receive(sqs, fifo)
     envelope = json.loads(message["Body"])
-    assert (envelope["MessageId"], envelope["SequenceNumber"]) == (first["uuid"], message["Attributes"]["SequenceNumber"])
+    assert (envelope["MessageId"], envelope["SequenceNumber"]) == (
+        first["uuid"],
+        message["Attributes"]["SequenceNumber"],
+    )
     assert not {"Signature", "Subject"} & set(envelope) and len(browse(client, fifo)) == 1
     assert message["Attributes"]["MessageDeduplicationId"] == hashlib.sha256(b"x").hexdigest()
-    assert message["Attributes"]["MessageGroupId"] == "g" and "MessageGroupId" not in receive(sqs, standard)["Attributes"]
+    assert (
+        message["Attributes"]["MessageGroupId"] == "g" and "MessageGroupId" not in receive(sqs, standard)["Attributes"]
+    )
     assert publish(client, topic, body="x", group_id="h")["results"][0]["status"] == "stored"
 
 
@@ -120,7 +141,10 @@ def test_subject_is_validated_and_compared(client, create_queue):
     for subject in "", "a\nb", "s" * 101:
         assert "subject" in publish(client, topic, 422, body="x", subject=subject)["detail"]
     publish(client, topic, body="x", dedup_id="id", subject="one")
-    assert publish(client, topic, range(400, 500), body="x", dedup_id="id", subject="two")["code"] == "idempotency-mismatch"
+    assert (
+        publish(client, topic, range(400, 500), body="x", dedup_id="id", subject="two")["code"]
+        == "idempotency-mismatch"
+    )
 
 
 def test_envelope_survives_dead_lettering_redrive_move_and_restore(sandbox):
@@ -153,5 +177,13 @@ def test_envelope_survives_dead_lettering_redrive_move_and_restore(sandbox):
     wait_until("the message is moved", lambda: post("queues/jobs/moves", to="other")["moved_count"])
     assert envelope_in("other") == envelope
     messages = post("backup/exports", kind="queue", name="other")["messages"]
-    post("backup/imports", range(200, 205), kind="queue", name="restored", restore_id="r", first_index=0, messages=messages)
+    post(
+        "backup/imports",
+        range(200, 205),
+        kind="queue",
+        name="restored",
+        restore_id="r",
+        first_index=0,
+        messages=messages,
+    )
     assert envelope_in("restored") == envelope

@@ -32,8 +32,11 @@ def purge_through_cli(node, key):
 def test_long_purge_is_reported_as_running_until_it_ends(sandbox, purge):
     def audit_records():
         lines = (json.loads(line) for line in node.log().split("\n")[:-1] if line.startswith("{"))
-        return [(it["operation"], it["object"], it["outcome"], it["detail"])
-                for it in lines if it["target"] == "audit" and "purge" in it["operation"].lower()]
+        return [
+            (it["operation"], it["object"], it["outcome"], it["detail"])
+            for it in lines
+            if it["target"] == "audit" and "purge" in it["operation"].lower()
+        ]
 
     node = sandbox.node(LOG__FORMAT="json")
     faults = Faults([node])
@@ -43,7 +46,9 @@ def test_long_purge_is_reported_as_running_until_it_ends(sandbox, purge):
     backlog.fill(MESSAGES)
 
     faults.inject(node, "slow_sync")
-    assert purge(node, key).startswith(f"still deleting about {MESSAGES} messages in the background; the purge finishes")
+    assert purge(node, key).startswith(
+        f"still deleting about {MESSAGES} messages in the background; the purge finishes"
+    )
     faults.clear()
 
     wait_until("the purge ends", lambda: len(audit_records()) == 2)
@@ -53,7 +58,9 @@ def test_long_purge_is_reported_as_running_until_it_ends(sandbox, purge):
     assert backlog.size() == 0
 
 
-@pytest.mark.parametrize("stop", [pytest.param(signal.SIGTERM, marks=pytest.mark.gate), signal.SIGKILL], ids=["stop", "kill"])
+@pytest.mark.parametrize(
+    "stop", [pytest.param(signal.SIGTERM, marks=pytest.mark.gate), signal.SIGKILL], ids=["stop", "kill"]
+)
 def test_long_purge_survives_a_restart(sandbox, stop):
     def queue():
         return node.client("alice").expect(200, "GET", backlog.target)

@@ -10,10 +10,18 @@ from botocore.exceptions import ClientError
 
 from .helpers import TIMEOUT_SECONDS, boto_client, create_key, queue_arn, unique_name
 
-HEADER, *ROWS = [line.split("\t") for line in Path(__file__).with_name("permissions.tsv").read_text().splitlines()
-                 if not line.startswith("#")]
-RESULTS = {"AccessDenied": "denied", "InvalidClientTokenId": "invalid", "QueueAlreadyExists": "exists",
-           "AWS.SimpleQueueService.UnsupportedOperation": "unsupported", "ResourceNotFoundException": "missing"}
+HEADER, *ROWS = [
+    line.split("\t")
+    for line in Path(__file__).with_name("permissions.tsv").read_text().splitlines()
+    if not line.startswith("#")
+]
+RESULTS = {
+    "AccessDenied": "denied",
+    "InvalidClientTokenId": "invalid",
+    "QueueAlreadyExists": "exists",
+    "AWS.SimpleQueueService.UnsupportedOperation": "unsupported",
+    "ResourceNotFoundException": "missing",
+}
 GRANTEES = ("send", "receive", "browse", "manage")
 OWNER_KEYS = {"scoped": {"scopes": ["receive"]}, "named": {"queues": ["shared-*"]}, "other": {"queues": ["other-*"]}}
 

@@ -28,12 +28,23 @@ def test_new_queue_has_the_defaults_of_sqs(sqs, client, create_queue):
     found = attributes(sqs, url)
     assert found.pop("CreatedTimestamp") == found.pop("LastModifiedTimestamp")
     assert found == dict.fromkeys(COUNTS, "0") | {
-        "QueueArn": queue_arn(url), "VisibilityTimeout": "30", "MessageRetentionPeriod": "345600", "DelaySeconds": "0",
-        "MaximumMessageSize": "1048576", "ReceiveMessageWaitTimeSeconds": "0", "SqsManagedSseEnabled": "true",
-        "FifoQueue": "true", "ContentBasedDeduplication": "false", "DeduplicationScope": "queue",
-        "FifoThroughputLimit": "perQueue"}
+        "QueueArn": queue_arn(url),
+        "VisibilityTimeout": "30",
+        "MessageRetentionPeriod": "345600",
+        "DelaySeconds": "0",
+        "MaximumMessageSize": "1048576",
+        "ReceiveMessageWaitTimeSeconds": "0",
+        "SqsManagedSseEnabled": "true",
+        "FifoQueue": "true",
+        "ContentBasedDeduplication": "false",
+        "DeduplicationScope": "queue",
+        "FifoThroughputLimit": "perQueue",
+    }
     config = client.expect(200, "GET", f"/v1/queues/{queue_name(url)}")["config"]
-    assert config | {"ordering": "group", "max_failures": 0, "backoff_max_seconds": 0, "dedup_window_seconds": 300} == config
+    assert (
+        config | {"ordering": "group", "max_failures": 0, "backoff_max_seconds": 0, "dedup_window_seconds": 300}
+        == config
+    )
     assert "FifoQueue" not in attributes(sqs, create_queue())
 
 
@@ -79,14 +90,30 @@ def test_names_follow_the_rules_of_sqs(sqs):
     fifo = {"FifoQueue": "true"}
     sqs.create_queue(QueueName=unique_name().ljust(80, "_"))
     sqs.create_queue(QueueName=unique_name().ljust(75, "_") + ".fifo", Attributes=fifo)
-    for name, given in [("a" * 81, {}), ("a.b", {}), ("a/b", {}), ("-a", {}), ("", {}), ("a.fifo", {}), ("a", fifo), (".fifo", fifo)]:
+    for name, given in [
+        ("a" * 81, {}),
+        ("a.b", {}),
+        ("a/b", {}),
+        ("-a", {}),
+        ("", {}),
+        ("a.fifo", {}),
+        ("a", fifo),
+        (".fifo", fifo),
+    ]:
         with raises("InvalidParameterValue"):
             sqs.create_queue(QueueName=name, Attributes=given)
 
 
-@pytest.mark.parametrize("name, low, high", [
-    ("VisibilityTimeout", 0, 43_200), ("MessageRetentionPeriod", 60, 1_209_600), ("DelaySeconds", 0, 900),
-    ("MaximumMessageSize", 1_024, 1_048_576), ("ReceiveMessageWaitTimeSeconds", 0, 20)])
+@pytest.mark.parametrize(
+    "name, low, high",
+    [
+        ("VisibilityTimeout", 0, 43_200),
+        ("MessageRetentionPeriod", 60, 1_209_600),
+        ("DelaySeconds", 0, 900),
+        ("MaximumMessageSize", 1_024, 1_048_576),
+        ("ReceiveMessageWaitTimeSeconds", 0, 20),
+    ],
+)
 def test_attribute_ranges(sqs, create_queue, name, low, high):
     url = create_queue(**{name: low})
     sqs.set_queue_attributes(QueueUrl=url, Attributes={name: str(high)})
@@ -100,11 +127,13 @@ def test_rejected_attributes_change_nothing(sqs, create_queue):
     url = create_queue()
     before = attributes(sqs, url)
     names = ["KmsMasterKeyId", "KmsDataKeyReusePeriodSeconds", "FifoQueue", "QueueArn", "Color"]
-    for code, given in [*(("InvalidAttributeName", {name: "300"}) for name in names),
-                        ("InvalidAttributeValue", {"Policy": "300"}),
-                        ("InvalidParameterValue", {"RedriveAllowPolicy": "300"}),
-                        ("InvalidAttributeValue", {"SqsManagedSseEnabled": "false"}),
-                        ("InvalidAttributeValue", {"DelaySeconds": "61", "MessageRetentionPeriod": "60"})]:
+    for code, given in [
+        *(("InvalidAttributeName", {name: "300"}) for name in names),
+        ("InvalidAttributeValue", {"Policy": "300"}),
+        ("InvalidParameterValue", {"RedriveAllowPolicy": "300"}),
+        ("InvalidAttributeValue", {"SqsManagedSseEnabled": "false"}),
+        ("InvalidAttributeValue", {"DelaySeconds": "61", "MessageRetentionPeriod": "60"}),
+    ]:
         with raises(code):
             sqs.set_queue_attributes(QueueUrl=url, Attributes=given | {"VisibilityTimeout": "1"})
     sqs.set_queue_attributes(QueueUrl=url, Attributes={"Policy": "", "SqsManagedSseEnabled": "true"})
@@ -121,8 +150,14 @@ def test_redrive_policy(sqs, create_queue):
     first = sqs.list_dead_letter_source_queues(QueueUrl=target, MaxResults=1)
     second = sqs.list_dead_letter_source_queues(QueueUrl=target, MaxResults=1, NextToken=first["NextToken"])
     assert first["queueUrls"] + second["queueUrls"] == sources and "NextToken" not in second
-    for policy in ('{"maxReceiveCount": 1}', redrive_policy(target, 0), redrive_policy(target, 1_001), redrive_policy("missing", 1),
-                   redrive_policy(sources[0], 1), redrive_policy(create_queue(fifo=True), 1)):
+    for policy in (
+        '{"maxReceiveCount": 1}',
+        redrive_policy(target, 0),
+        redrive_policy(target, 1_001),
+        redrive_policy("missing", 1),
+        redrive_policy(sources[0], 1),
+        redrive_policy(create_queue(fifo=True), 1),
+    ):
         with raises("InvalidParameterValue"):
             sqs.set_queue_attributes(QueueUrl=sources[0], Attributes={"RedrivePolicy": policy})
     sqs.set_queue_attributes(QueueUrl=sources[0], Attributes={"RedrivePolicy": ""})
@@ -138,7 +173,9 @@ def test_a_dead_letter_queue_counts_its_messages_as_available(sqs, create_queue)
     sqs.send_message(QueueUrl=url, MessageBody="a")
     sqs.receive_message(QueueUrl=url, VisibilityTimeout=0, WaitTimeSeconds=20)
     assert "Messages" not in sqs.receive_message(QueueUrl=url)
-    wait_until("the dead letter is counted", lambda: attributes(sqs, target, *COUNTS) == dict(zip(COUNTS, "100")), 60, 0.2)
+    wait_until(
+        "the dead letter is counted", lambda: attributes(sqs, target, *COUNTS) == dict(zip(COUNTS, "100")), 60, 0.2
+    )
 
 
 def test_list_queues_in_pages(sqs):
@@ -180,9 +217,15 @@ def test_receive_without_a_wait_time_uses_the_queue_setting(client, create_queue
 def test_tags_are_shared_by_both_apis_and_the_cli(node, sqs, signed, client):
     name = unique_name()
     url = sqs.create_queue(QueueName=name, tags={"team": "a", "draft": ""})["QueueUrl"]
-    environment = {"TERTULIA_ENDPOINT": node.url, "TERTULIA_CA": str(node.ca_file), "TERTULIA_TOKEN": node.tokens["alice"],
-                   "HOME": str(node.sandbox.directory)}
-    subprocess.run([node.binary, "queue", "tag", name, "Team=<b>=", "--remove", "draft"], env=environment, check=True, timeout=60)
+    environment = {
+        "TERTULIA_ENDPOINT": node.url,
+        "TERTULIA_CA": str(node.ca_file),
+        "TERTULIA_TOKEN": node.tokens["alice"],
+        "HOME": str(node.sandbox.directory),
+    }
+    subprocess.run(
+        [node.binary, "queue", "tag", name, "Team=<b>=", "--remove", "draft"], env=environment, check=True, timeout=60
+    )
     sqs.untag_queue(QueueUrl=url, TagKeys=["team", "missing"])
     assert client.expect(200, "GET", f"/v1/queues/{name}")["tags"] == {"Team": "<b>="}
     assert xml(signed.query("ListQueueTags", {"QueueUrl": url})).findtext(".//Tag/Value") == "<b>="

@@ -61,8 +61,13 @@ def attributes(sqs, url, *names):
 
 
 def allow(principal, queue, operator, topics):
-    return {"Effect": "Allow", "Principal": principal, "Action": "sqs:SendMessage", "Resource": queue,
-            "Condition": {operator: {"aws:SourceArn": topics}}}
+    return {
+        "Effect": "Allow",
+        "Principal": principal,
+        "Action": "sqs:SendMessage",
+        "Resource": queue,
+        "Condition": {operator: {"aws:SourceArn": topics}},
+    }
 
 
 def statements(queue_attributes):
@@ -70,7 +75,9 @@ def statements(queue_attributes):
 
 
 def set_policy(sqs, url, *entries):
-    sqs.set_queue_attributes(QueueUrl=url, Attributes={"Policy": json.dumps({"Version": "2012-10-17", "Statement": entries})})
+    sqs.set_queue_attributes(
+        QueueUrl=url, Attributes={"Policy": json.dumps({"Version": "2012-10-17", "Statement": entries})}
+    )
 
 
 def string(value):
@@ -107,7 +114,9 @@ def masstransit(sns, sqs, _sts, body):
             sources = allowed if len(allowed) > 1 else topic
             set_policy(sqs, url, {"Sid": uuid.uuid4().hex} | allow(SNS_SERVICE, queue["QueueArn"], "ArnLike", sources))
     headers = {"Content-Type": string("application/vnd.masstransit+json"), "tenant": string(body)}
-    result = sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=[{"Id": "0", "Message": body, "MessageAttributes": headers}])
+    result = sns.publish_batch(
+        TopicArn=topic, PublishBatchRequestEntries=[{"Id": "0", "Message": body, "MessageAttributes": headers}]
+    )
     assert [entry["Id"] for entry in result["Successful"]] == ["0"]
     message = receive(sqs, url, MaxNumberOfMessages=10, AttributeNames=["All"], MessageAttributeNames=["All"])
     assert message["MessageAttributes"] == headers
@@ -130,10 +139,17 @@ def nservicebus(sns, sqs, _sts, body):
         set_policy(sqs, url, statement)
         assert statements(attributes(sqs, url, "All")) == [statement]
     for topic in topics:
-        sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=queue["QueueArn"], ReturnSubscriptionArn=True, Attributes=RAW)
+        sns.subscribe(
+            TopicArn=topic, Protocol="sqs", Endpoint=queue["QueueArn"], ReturnSubscriptionArn=True, Attributes=RAW
+        )
     headers = {"NServiceBus.AmazonSQS.Headers": string('{"NServiceBus.MessageIntent":"Publish"}')}
     sns.publish(TopicArn=topic_arns(sns.list_topics())["Sales-OrderPlaced"], Message=body, MessageAttributes=headers)
-    message = receive(sqs, url, MessageSystemAttributeNames=["ApproximateReceiveCount", "SentTimestamp"], MessageAttributeNames=["All"])
+    message = receive(
+        sqs,
+        url,
+        MessageSystemAttributeNames=["ApproximateReceiveCount", "SentTimestamp"],
+        MessageAttributeNames=["All"],
+    )
     assert message["MessageAttributes"] == headers
     [subscription] = sns.list_subscriptions_by_topic(TopicArn=topics[1])["Subscriptions"]
     assert subscription["Endpoint"].endswith(":Sales")
@@ -143,6 +159,7 @@ def nservicebus(sns, sqs, _sts, body):
 
 def dapr(sns, sqs, sts, body, suffix=""):
     """dapr/components-contrib at c23900d27: pubsub/aws/snssqs, with a dead-letter queue."""
+
     def fifo(attribute):
         return {"Attributes": {attribute: "true", "ContentBasedDeduplication": "true"}} if suffix else {}
 
@@ -153,7 +170,9 @@ def dapr(sns, sqs, sts, body, suffix=""):
 
     account = sts.get_caller_identity()["Account"]
     for name in f"payments{suffix}", f"refunds{suffix}":
-        topic = sns.create_topic(Name=name, Tags=[{"Key": "dapr-topic-name", "Value": name}], **fifo("FifoTopic"))["TopicArn"]
+        topic = sns.create_topic(Name=name, Tags=[{"Key": "dapr-topic-name", "Value": name}], **fifo("FifoTopic"))[
+            "TopicArn"
+        ]
         url, queue = create_queue(f"checkout{suffix}")
         current = statements(attributes(sqs, url, "Policy"))
         if (statement := allow(SNS_SERVICE, queue, "ArnEquals", topic)) not in current:
@@ -175,6 +194,7 @@ def dapr_fifo(*arguments):
 
 def watermill(sns, sqs, _sts, body):
     """ThreeDotsLabs/watermill-aws at 2b9c00e: sns/publisher.go and sns/subscriber.go."""
+
     def publish(name):
         arn = f"arn:aws:sns:{REGION}:000000000000:{name}"
         if not unless("NotFound", sns.publish, TargetArn=arn, Message=body, MessageAttributes=metadata):

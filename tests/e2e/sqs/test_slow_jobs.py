@@ -46,8 +46,12 @@ class Queue:
         self.clients = clients
         attributes = {"FifoQueue": "true", "ContentBasedDeduplication": "true"} if fifo else {}
         if dead_letters:
-            attributes["RedrivePolicy"] = json.dumps({"deadLetterTargetArn": queue_arn(dead_letters.url), "maxReceiveCount": 1})
-        self.url = next(clients).create_queue(QueueName=unique_name() + ".fifo" * fifo, Attributes=attributes)["QueueUrl"]
+            attributes["RedrivePolicy"] = json.dumps(
+                {"deadLetterTargetArn": queue_arn(dead_letters.url), "maxReceiveCount": 1}
+            )
+        self.url = next(clients).create_queue(QueueName=unique_name() + ".fifo" * fifo, Attributes=attributes)[
+            "QueueUrl"
+        ]
 
     def call(self, action, **parameters):
         return getattr(next(self.clients), action)(QueueUrl=self.url, **parameters)
@@ -56,7 +60,9 @@ class Queue:
         self.call("send_message", MessageBody=body, MessageGroupId="g", **parameters)
 
     def receive(self, timeout=600):
-        [message] = self.call("receive_message", WaitTimeSeconds=20, VisibilityTimeout=timeout, AttributeNames=["All"])["Messages"]
+        [message] = self.call("receive_message", WaitTimeSeconds=20, VisibilityTimeout=timeout, AttributeNames=["All"])[
+            "Messages"
+        ]
         return message
 
     def delete(self, message, batch=False):
@@ -74,7 +80,13 @@ class Queue:
         def counts():
             attributes = self.call("get_queue_attributes", AttributeNames=["All"])["Attributes"]
             return [int(attributes[f"ApproximateNumberOfMessages{suffix}"]) for suffix in ("", "NotVisible")]
-        wait_until(lambda: f"the counts are {counts()}", lambda: counts() == [visible, in_flight], TIMEOUT_SECONDS, interval=0.2)
+
+        wait_until(
+            lambda: f"the counts are {counts()}",
+            lambda: counts() == [visible, in_flight],
+            TIMEOUT_SECONDS,
+            interval=0.2,
+        )
 
 
 @both_actions

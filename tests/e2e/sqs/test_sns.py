@@ -26,7 +26,9 @@ def name_of(arn):
 
 
 def subscribe(sns, topic, queue, **attributes):
-    return sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=queue_arn(queue), Attributes=attributes)["SubscriptionArn"]
+    return sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=queue_arn(queue), Attributes=attributes)[
+        "SubscriptionArn"
+    ]
 
 
 def take(sqs, queue):
@@ -51,9 +53,15 @@ def test_any_key_gets_its_identity(node, signed):
         sts.get_session_token()
 
 
-@pytest.mark.parametrize("service, method, parameters", [
-    ("iam", "get_user", {}), ("dynamodb", "list_tables", {}), ("s3", "get_object", {"Bucket": "abc", "Key": "a b"}),
-    ("s3", "put_object", {"Bucket": "abc", "Key": "a"})])
+@pytest.mark.parametrize(
+    "service, method, parameters",
+    [
+        ("iam", "get_user", {}),
+        ("dynamodb", "list_tables", {}),
+        ("s3", "get_object", {"Bucket": "abc", "Key": "a b"}),
+        ("s3", "put_object", {"Bucket": "abc", "Key": "a"}),
+    ],
+)
 def test_other_services_are_named(node, key, service, method, parameters):
     with raises("InvalidAction") as caught:
         getattr(boto_client(node, key, service=service), method)(**parameters)
@@ -79,10 +87,17 @@ def test_message_arrives_raw_and_in_the_envelope(sns, sqs, topic, create_queue):
     assert response["Failed"] == []
     message = take(sqs, raw)
     assert (message["Body"], message["MessageAttributes"]) == (body, attributes)
-    expected = {"MessageId": response["Successful"][0]["MessageId"], "TopicArn": topic, "Subject": "Hello", "Message": body}
+    expected = {
+        "MessageId": response["Successful"][0]["MessageId"],
+        "TopicArn": topic,
+        "Subject": "Hello",
+        "Message": body,
+    }
     assert json.loads(take(sqs, wrapped)["Body"]).items() >= expected.items()
     for for_queues, delivered in [("queue", "queue"), ({"not": "text"}, "default")]:
-        sns.publish(TargetArn=topic, MessageStructure="json", Message=json.dumps({"default": "default", "sqs": for_queues}))
+        sns.publish(
+            TargetArn=topic, MessageStructure="json", Message=json.dumps({"default": "default", "sqs": for_queues})
+        )
         assert take(sqs, raw)["Body"] == delivered
 
 
@@ -97,7 +112,12 @@ def test_topic_lifecycle(sns, client):
         assert f"Topic already exists with different {field.lower()}" in str(caught.value)
 
     before = sns.get_topic_attributes(TopicArn=arn)["Attributes"]
-    for attribute, value in [("DisplayName", ""), ("Policy", before["Policy"]), ("SQSSuccessFeedbackSampleRate", "0"), ("KmsMasterKeyId", "")]:
+    for attribute, value in [
+        ("DisplayName", ""),
+        ("Policy", before["Policy"]),
+        ("SQSSuccessFeedbackSampleRate", "0"),
+        ("KmsMasterKeyId", ""),
+    ]:
         sns.set_topic_attributes(TopicArn=arn, AttributeName=attribute, AttributeValue=value)
     assert sns.get_topic_attributes(TopicArn=arn)["Attributes"] == before | {"DisplayName": ""} != before
 
@@ -122,8 +142,15 @@ def test_invalid_topics_are_rejected(sns):
         with raises("InvalidParameter"):
             sns.create_topic(Name=name)
     for attribute, value in {
-            "FifoTopic": "true", "ContentBasedDeduplication": "true", "KmsMasterKeyId": "key", "Policy": '{"Statement": []}',
-            "SignatureVersion": "2", "SQSFailureFeedbackRoleArn": "role", "DisplayName": "a" * 101, "Misspelled": ""}.items():
+        "FifoTopic": "true",
+        "ContentBasedDeduplication": "true",
+        "KmsMasterKeyId": "key",
+        "Policy": '{"Statement": []}',
+        "SignatureVersion": "2",
+        "SQSFailureFeedbackRoleArn": "role",
+        "DisplayName": "a" * 101,
+        "Misspelled": "",
+    }.items():
         with raises("InvalidParameter") as caught:
             sns.create_topic(Name="rejected", Attributes={attribute: value})
         assert attribute in str(caught.value)
@@ -145,7 +172,9 @@ def test_subscription_lifecycle(sns, sqs, topic, create_queue):
     assert take(sqs, queue)["Body"] == "matched"
 
     sns.set_subscription_attributes(SubscriptionArn=arn, AttributeName="FilterPolicy", AttributeValue="{}")
-    assert not {"FilterPolicy", "FilterPolicyScope"} & set(sns.get_subscription_attributes(SubscriptionArn=arn)["Attributes"])
+    assert not {"FilterPolicy", "FilterPolicyScope"} & set(
+        sns.get_subscription_attributes(SubscriptionArn=arn)["Attributes"]
+    )
     assert subscribe(sns, topic, queue, FilterPolicy="{}") == arn
     for _ in range(2):
         sns.unsubscribe(SubscriptionArn=arn)
@@ -167,9 +196,16 @@ def test_invalid_subscriptions_are_rejected(sns, topic, create_queue):
     queue = create_queue()
     valid = {"TopicArn": topic, "Protocol": "sqs", "Endpoint": queue_arn(queue)}
     for field, value in [
-            ("TopicArn", "orders"), ("Protocol", "https"), ("Endpoint", queue), ("Endpoint", queue_arn("missing")),
-            ("Endpoint", queue_arn(create_queue(fifo=True))), ("RawMessageDelivery", "yes"), ("FilterPolicy", "{"),
-            ("FilterPolicyScope", "Subject"), ("RedrivePolicy", json.dumps({"deadLetterTargetArn": queue_arn(queue)}))]:
+        ("TopicArn", "orders"),
+        ("Protocol", "https"),
+        ("Endpoint", queue),
+        ("Endpoint", queue_arn("missing")),
+        ("Endpoint", queue_arn(create_queue(fifo=True))),
+        ("RawMessageDelivery", "yes"),
+        ("FilterPolicy", "{"),
+        ("FilterPolicyScope", "Subject"),
+        ("RedrivePolicy", json.dumps({"deadLetterTargetArn": queue_arn(queue)})),
+    ]:
         with raises("InvalidParameter") as caught:
             sns.subscribe(**valid | ({field: value} if field in valid else {"Attributes": {field: value}}))
         assert field in str(caught.value)
@@ -199,20 +235,28 @@ def test_invalid_messages_are_rejected(sns, sqs, topic, create_queue):
     subscribe(sns, topic, queue, **RAW)
     valid = {"Id": "valid", "Message": "a"}
     for code, fields in [
-            ("InvalidParameter", {"Message": ""}), ("InvalidParameter", {"Subject": "a\nb"}),
-            ("InvalidParameter", {"Subject": "a" * 101}), ("InvalidParameter", {"MessageStructure": "json"}),
-            ("InvalidParameter", {"MessageDeduplicationId": "a"}), ("InvalidParameter", {"MessageGroupId": "a b"}),
-            ("ParameterValueInvalid", {"MessageAttributes": {"a b": TEXT}}),
-            ("ParameterValueInvalid", {"MessageAttributes": {f"a{it}": TEXT for it in range(33)}}),
-            ("ValidationError", {"MessageAttributes": {"a": {"StringValue": "a"}}})]:
+        ("InvalidParameter", {"Message": ""}),
+        ("InvalidParameter", {"Subject": "a\nb"}),
+        ("InvalidParameter", {"Subject": "a" * 101}),
+        ("InvalidParameter", {"MessageStructure": "json"}),
+        ("InvalidParameter", {"MessageDeduplicationId": "a"}),
+        ("InvalidParameter", {"MessageGroupId": "a b"}),
+        ("ParameterValueInvalid", {"MessageAttributes": {"a b": TEXT}}),
+        ("ParameterValueInvalid", {"MessageAttributes": {f"a{it}": TEXT for it in range(33)}}),
+        ("ValidationError", {"MessageAttributes": {"a": {"StringValue": "a"}}}),
+    ]:
         with raises(code):
             sns.publish(TopicArn=topic, **{"Message": "a"} | fields)
         with raises(code):
             sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=[valid, valid | {"Id": "b"} | fields])
     largest = "a" * 262_144
     for code, entries in [
-            ("EmptyBatchRequest", []), ("BatchEntryIdsNotDistinct", 2 * [valid]), ("TooManyEntriesInBatchRequest", 11 * [valid]),
-            ("InvalidBatchEntryId", [valid | {"Id": "a.b"}]), ("BatchRequestTooLong", [valid, {"Id": "b", "Message": largest}])]:
+        ("EmptyBatchRequest", []),
+        ("BatchEntryIdsNotDistinct", 2 * [valid]),
+        ("TooManyEntriesInBatchRequest", 11 * [valid]),
+        ("InvalidBatchEntryId", [valid | {"Id": "a.b"}]),
+        ("BatchRequestTooLong", [valid, {"Id": "b", "Message": largest}]),
+    ]:
         with raises(code):
             sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=entries)
     for fields in [{"Message": largest + "a"}, {"Message": "a", "PhoneNumber": "+15550100"}]:
@@ -250,6 +294,7 @@ def test_fifo_batch_at_max_bytes_skips_no_message(sns, sqs, client, create_queue
     queue = create_queue(fifo=True, ContentBasedDeduplication="true")
     if service == "sqs":
         limited, field = f"/v1/queues/{queue_name(queue)}", "MessageBody"
+
         def send(entries):
             return sqs.send_message_batch(QueueUrl=queue, Entries=entries)
     else:
@@ -257,11 +302,14 @@ def test_fifo_batch_at_max_bytes_skips_no_message(sns, sqs, client, create_queue
         topic = sns.create_topic(Name=unique_name("topic") + ".fifo", Attributes=attributes)["TopicArn"]
         subscribe(sns, topic, queue, **RAW)
         limited, field = f"/v1/topics/{name_of(topic)}", "Message"
+
         def send(entries):
             return sns.publish_batch(TopicArn=topic, PublishBatchRequestEntries=entries)
 
     bodies = {"1": "1" * 4000, "2": "2", "3": "3", "other": "other"}
-    entries = [{"Id": name, field: body, "MessageGroupId": "g" if name.isdigit() else name} for name, body in bodies.items()]
+    entries = [
+        {"Id": name, field: body, "MessageGroupId": "g" if name.isdigit() else name} for name, body in bodies.items()
+    ]
     client.expect(200, "PATCH", limited, {"max_bytes": 3000})
     response = send(entries)
     assert [entry["Id"] for entry in response["Failed"]] == ["1", "2", "3"]

@@ -12,12 +12,18 @@ from harness import wait_until
 
 from .helpers import TIMEOUT_SECONDS, boto_client, create_key, queue_arn, raises, unique_name, xml
 
-HEADER, *ROWS = [line.split("\t") for line in Path(__file__).with_name("sns_permissions.tsv").read_text().splitlines()
-                 if not line.startswith("#")]
+HEADER, *ROWS = [
+    line.split("\t")
+    for line in Path(__file__).with_name("sns_permissions.tsv").read_text().splitlines()
+    if not line.startswith("#")
+]
 RESULTS = {"AuthorizationError": "denied", "InvalidClientTokenId": "invalid"}
 GRANTEES = ("publish", "subscribe", "manage")
-OWNER_KEYS = {"scoped": {"scopes": ["publish"]}, "named": {"topics": ["0-*"], "queues": ["0-*"]},
-              "other": {"topics": ["other-*"], "queues": ["other-*"]}}
+OWNER_KEYS = {
+    "scoped": {"scopes": ["publish"]},
+    "named": {"topics": ["0-*"], "queues": ["0-*"]},
+    "other": {"topics": ["other-*"], "queues": ["other-*"]},
+}
 SUCCESS = range(200, 205)
 
 
@@ -45,8 +51,11 @@ def owner(node):
 
 @pytest.mark.gate
 def test_table_lists_every_supported_action(owner, signed):
-    supported = [action for action in owner.meta.service_model.operation_names
-                 if xml(signed.query(action, service="sns")).findtext(".//Code") != "InvalidAction"]
+    supported = [
+        action
+        for action in owner.meta.service_model.operation_names
+        if xml(signed.query(action, service="sns")).findtext(".//Code") != "InvalidAction"
+    ]
     assert sorted(row[0] for row in ROWS) == sorted(supported)
 
 
@@ -91,6 +100,7 @@ def test_permissions(node, owner, caller):
             return RESULTS.get(error.response["Error"]["Code"], str(error))
         listed = response.get("Topics", response.get("Subscriptions", [topic]))
         return response.get("Failed") or ("ok" if any(it["TopicArn"] == arn for it in listed) else "hidden")
+
     expected = {row[0]: row[HEADER.index(caller)] for row in ROWS}
     assert {action: result(action) for action in expected} == expected
 
@@ -120,6 +130,7 @@ def test_errors_name_a_remedy_that_works(node, owner):
         with pytest.raises(ClientError) as caught:
             action(**request)
         return caught.value.response["Error"]["Message"]
+
     name = unique_name("team")
     topic = {"TopicArn": owner.create_topic(Name=name)["TopicArn"]}
     endpoint = {"Protocol": "sqs", "Endpoint": queue_arn(name)}
@@ -164,13 +175,24 @@ def test_audit_log_metrics_and_quotas(sandbox):
 
     def records():
         lines = (json.loads(line) for line in node.log().split("\n")[:-1] if line.startswith("{"))
-        return [(it["operation"], it["object"], it["outcome"], it["user"])
-                for it in lines if it["target"] == "audit" and it["operation"].startswith("sns")]
+        return [
+            (it["operation"], it["object"], it["outcome"], it["user"])
+            for it in lines
+            if it["target"] == "audit" and it["operation"].startswith("sns")
+        ]
+
     wait_until("the last record is written", lambda: len(records()) >= 3)
-    assert records() == [("sns:CreateTopic", "topic/orders", "ok", "alice"),
-                         ("sns:Subscribe", f"subscription/orders/{name}", "ok", "alice"),
-                         ("sns:Publish", "topic/orders", "denied", "alice")]
-    assert set(re.findall('route="sns:([^"]*)"', " ".join(node.metrics()))) == {"CreateTopic", "Subscribe", "Publish", "ListTopics"}
+    assert records() == [
+        ("sns:CreateTopic", "topic/orders", "ok", "alice"),
+        ("sns:Subscribe", f"subscription/orders/{name}", "ok", "alice"),
+        ("sns:Publish", "topic/orders", "denied", "alice"),
+    ]
+    assert set(re.findall('route="sns:([^"]*)"', " ".join(node.metrics()))) == {
+        "CreateTopic",
+        "Subscribe",
+        "Publish",
+        "ListTopics",
+    }
 
     endpoint = new_endpoint(node, "alice")
     alice.expect(200, "PATCH", "/v1/users/alice", {"quotas": {"queues": 4}})

@@ -24,15 +24,19 @@ class Queue:
         self.client.expect(201, "POST", f"{self.path}/messages", {"messages": [{"body": it} | fields for it in bodies]})
 
     def bodies(self):
-        return [it["body"] for it in self.client.expect(200, "GET", f"{self.path}/messages?include=body&limit=100")["items"]]
+        return [
+            it["body"] for it in self.client.expect(200, "GET", f"{self.path}/messages?include=body&limit=100")["items"]
+        ]
 
     def start(self, client=None, **request):
         return (client or self.client).expect(201, "POST", f"{self.path}/move-tasks", request)
 
     def wait_for(self, condition):
         """Waits until the newest task meets the condition, and returns it."""
+
         def newest():
             return self.client.expect(200, "GET", f"{self.path}/move-tasks")["items"][0]
+
         return wait_until(newest, lambda: condition(task := newest()) and task, timeout=TIMEOUT_SECONDS)
 
     def wait_for_end(self):
@@ -59,14 +63,21 @@ def test_fifo_dead_letters_return_in_order_despite_deduplication(sqs, client, cr
             [message] = client.expect(200, "POST", f"{source_path}/leases", {"wait_seconds": 20})["messages"]
             assert message["body"] == body
             client.expect(204, "POST", f"{source_path}/leases/{message['receipt']}/releases", {"outcome": "poison"})
-        wait_until("the messages are dead-lettered", timeout=TIMEOUT_SECONDS,
-                   condition=lambda: client.expect(200, "GET", f"/v1/queues/{queue_name(dead)}")["stats"]["dead"] == 3)
+        wait_until(
+            "the messages are dead-lettered",
+            timeout=TIMEOUT_SECONDS,
+            condition=lambda: client.expect(200, "GET", f"/v1/queues/{queue_name(dead)}")["stats"]["dead"] == 3,
+        )
         sqs.start_message_move_task(SourceArn=queue_arn(dead))
         wait_until(newest_task, lambda: newest_task()["Status"] == "COMPLETED", timeout=TIMEOUT_SECONDS)
     task = newest_task()
     assert task.pop("StartedTimestamp") > 0
-    assert task == {"Status": "COMPLETED", "SourceArn": queue_arn(dead), "ApproximateNumberOfMessagesMoved": 3,
-                    "ApproximateNumberOfMessagesToMove": 3}
+    assert task == {
+        "Status": "COMPLETED",
+        "SourceArn": queue_arn(dead),
+        "ApproximateNumberOfMessagesMoved": 3,
+        "ApproximateNumberOfMessagesToMove": 3,
+    }
     assert len(sqs.list_message_move_tasks(SourceArn=queue_arn(dead), MaxResults=10)["Results"]) == 2
     for body, message_id in zip(bodies, ids):
         message = receive(source)
@@ -77,15 +88,23 @@ def test_fifo_dead_letters_return_in_order_despite_deduplication(sqs, client, cr
 @pytest.mark.gate
 def test_start_and_cancel_through_sqs(sqs, client):
     dead, target = Queue(client, 200), Queue(client)
-    request = {"SourceArn": queue_arn(dead.name), "DestinationArn": queue_arn(target.name), "MaxNumberOfMessagesPerSecond": 1}
+    request = {
+        "SourceArn": queue_arn(dead.name),
+        "DestinationArn": queue_arn(target.name),
+        "MaxNumberOfMessagesPerSecond": 1,
+    }
     with raises("InvalidParameterValue"):
         sqs.start_message_move_task(**request)
     Queue(client, dead_letter_queue=dead.name)
     for field in ("SourceArn", "DestinationArn"):
         with raises("ResourceNotFoundException", 404):
             sqs.start_message_move_task(**request | {field: queue_arn("missing")})
-    for invalid in ({"SourceArn": dead.name}, {"DestinationArn": request["SourceArn"]}, {"MaxNumberOfMessagesPerSecond": 501},
-                    {"DestinationArn": queue_arn(Queue(client, ordering="group").name)}):
+    for invalid in (
+        {"SourceArn": dead.name},
+        {"DestinationArn": request["SourceArn"]},
+        {"MaxNumberOfMessagesPerSecond": 501},
+        {"DestinationArn": queue_arn(Queue(client, ordering="group").name)},
+    ):
         with raises("InvalidParameterValue"):
             sqs.start_message_move_task(**request | invalid)
     handle = sqs.start_message_move_task(**request)["TaskHandle"]
@@ -139,10 +158,16 @@ def test_tasks_in_opposite_directions_end(client):
     assert sorted(map(int, left.bodies() + right.bodies())) == sorted([*range(30)] * 2)
 
 
-@pytest.mark.parametrize("change, reason", [
-    ("delete the key", "credential"), ("disable the user", "credential"), ("revoke receive", "`receive`"),
-    ("revoke send", "`send`"), ("delete the destination", "destination queue was deleted"),
-])
+@pytest.mark.parametrize(
+    "change, reason",
+    [
+        ("delete the key", "credential"),
+        ("disable the user", "credential"),
+        ("revoke receive", "`receive`"),
+        ("revoke send", "`send`"),
+        ("delete the destination", "destination queue was deleted"),
+    ],
+)
 def test_task_fails_when_it_may_no_longer_move(node, client, change, reason):
     source, target, user = Queue(client, 200), Queue(client), unique_name("user")
     node.register(user, retry_interval=0.2, timeout=TIMEOUT_SECONDS)

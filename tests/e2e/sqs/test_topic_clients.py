@@ -20,9 +20,15 @@ from harness.haproxy import HAProxy
 from .helpers import boto_client, client_environment, create_key, is_empty, read_numbers
 
 PLAN = {
-    "colors": ["red", "blue"], "groups": 3, "interval": 0.1, "visibility": 3, "receives": 5,
+    "colors": ["red", "blue"],
+    "groups": 3,
+    "interval": 0.1,
+    "visibility": 3,
+    "receives": 5,
     # These messages always fail, fail once, and outlast their visibility timeout once. Each list has both colors.
-    "poison": [2, 3], "failing": [4, 5, 14, 15], "slow": [6, 7, 16, 17],
+    "poison": [2, 3],
+    "failing": [4, 5, 14, 15],
+    "slow": [6, 7, 16, 17],
 }
 MESSAGES_PER_PHASE = 20
 TIMEOUT_SECONDS = 120
@@ -34,7 +40,9 @@ class Service:
     def __init__(self, sandbox, frameworks, env, program, color):
         self.color = color
         self.names = [program, f"{program}-ordered.fifo"]
-        self.directory = shutil.copytree(Path(__file__).with_name("frameworks"), sandbox.directory / f"{program}-{color}")
+        self.directory = shutil.copytree(
+            Path(__file__).with_name("frameworks"), sandbox.directory / f"{program}-{color}"
+        )
         (self.directory / "node_modules").symlink_to(frameworks / "node_modules")
         command = {
             "boto3": [sys.executable, "with_boto3.py"],
@@ -54,6 +62,7 @@ class Service:
         def holds(name):
             assert self.process.poll() is None, f"{self.directory.name} has exited"
             return condition(name)
+
         for name in self.names:
             wait_until(f"{name}: {description}", lambda: holds(name), TIMEOUT_SECONDS, interval=0.5)
 
@@ -63,8 +72,10 @@ class Service:
         print(f"{name}, {self.color}: {len(expected)} messages, {len(handled) - len(expected)} handled again")
         assert sorted(set(handled)) == expected, name
         if name.endswith(".fifo"):
+
             def by_group(numbers):
                 return sorted(numbers, key=lambda number: number % PLAN["groups"])
+
             assert by_group(dict.fromkeys(handled)) == by_group(expected), name
 
 
@@ -88,12 +99,17 @@ def forwarding_node(client, topic):
 
 def finish(services, client, sqs):
     """Lets the services publish some more messages, checks that each message ends where it should, and stops them."""
+
     def is_forwarded(name):
         return client.expect(200, "GET", f"/v1/topics/{name}")["stats"]["messages"] == 0
 
-    targets = {name: len(service.numbers(name, "sent")) + MESSAGES_PER_PHASE for service in services for name in service.names}
+    targets = {
+        name: len(service.numbers(name, "sent")) + MESSAGES_PER_PHASE for service in services for name in service.names
+    }
     for service in services:
-        service.wait_for_each_name("publishes continue", lambda name: len(service.numbers(name, "sent")) >= targets[name])
+        service.wait_for_each_name(
+            "publishes continue", lambda name: len(service.numbers(name, "sent")) >= targets[name]
+        )
         (service.directory / "stop").touch()
     for service in services:
         service.wait_for_each_name("the publisher stops", lambda _: (service.directory / "stopped").exists())

@@ -21,24 +21,51 @@ def is_empty(sqs, url):
 
 @pytest.mark.gate
 def test_query_protocol_carries_a_message_unchanged(signed, create_queue):
-    path, body = "/000000000000/" + queue_name(create_queue()), "<a>&amp; 1+1\r\n\"é😀\""
+    path, body = "/000000000000/" + queue_name(create_queue()), '<a>&amp; 1+1\r\n"é😀"'
     entry = "SendMessageBatchRequestEntry.1."
-    sent = xml(signed.query("SendMessageBatch", {
-        entry + "Id": "a", entry + "MessageBody": body, entry + "DelaySeconds": "0", entry + "MessageAttribute.1.Name": "n",
-        entry + "MessageAttribute.1.Value.DataType": "Number", entry + "MessageAttribute.1.Value.StringValue": "7",
-    }, path=path)).find("SendMessageBatchResult/SendMessageBatchResultEntry")
-    parameters = {"AttributeName.1": "ApproximateReceiveCount", "MessageAttributeName.1": "All", "WaitTimeSeconds": "20"}
+    sent = xml(
+        signed.query(
+            "SendMessageBatch",
+            {
+                entry + "Id": "a",
+                entry + "MessageBody": body,
+                entry + "DelaySeconds": "0",
+                entry + "MessageAttribute.1.Name": "n",
+                entry + "MessageAttribute.1.Value.DataType": "Number",
+                entry + "MessageAttribute.1.Value.StringValue": "7",
+            },
+            path=path,
+        )
+    ).find("SendMessageBatchResult/SendMessageBatchResultEntry")
+    parameters = {
+        "AttributeName.1": "ApproximateReceiveCount",
+        "MessageAttributeName.1": "All",
+        "WaitTimeSeconds": "20",
+    }
     response = signed.query("ReceiveMessage", parameters, method="GET", path=path)
     assert xml(response).findtext("ResponseMetadata/RequestId") == response.headers["x-amzn-requestid"]
     message = xml(response).find("ReceiveMessageResult/Message")
     fields = ["MessageId", "Body", "MD5OfBody", "Attribute/Value", "MessageAttribute/Value/StringValue"]
     assert [message.findtext(field) for field in fields] == [
-        sent.findtext("MessageId"), body, hashlib.md5(body.encode()).hexdigest(), "1", "7"]
+        sent.findtext("MessageId"),
+        body,
+        hashlib.md5(body.encode()).hexdigest(),
+        "1",
+        "7",
+    ]
     entry = "DeleteMessageBatchRequestEntry."
-    deleted = xml(signed.query("DeleteMessageBatch", {
-        entry + "1.Id": "good", entry + "1.ReceiptHandle": message.findtext("ReceiptHandle"),
-        entry + "2.Id": "bad", entry + "2.ReceiptHandle": "x",
-    }, path=path))
+    deleted = xml(
+        signed.query(
+            "DeleteMessageBatch",
+            {
+                entry + "1.Id": "good",
+                entry + "1.ReceiptHandle": message.findtext("ReceiptHandle"),
+                entry + "2.Id": "bad",
+                entry + "2.ReceiptHandle": "x",
+            },
+            path=path,
+        )
+    )
     assert deleted.findtext(".//DeleteMessageBatchResultEntry/Id") == "good"
     assert deleted.findtext(".//BatchResultErrorEntry/Code") == "ReceiptHandleIsInvalid"
 
@@ -58,16 +85,24 @@ def test_names_that_sqs_does_not_define_are_ignored(signed, create_queue):
     assert signed.query("ReceiveMessage", {"QueueUrl": url, "Expires": "2030-01-01T00:00:00Z"}).status == 200
 
 
-@pytest.mark.parametrize("action, parameters, code, named", [
-    ("Receive", {}, "InvalidAction", "ction"),
-    ("AddPermission", {}, "AWS.SimpleQueueService.UnsupportedOperation", "grant"),
-    ("DeleteMessage", {}, "MissingParameter", "ReceiptHandle"),
-    ("DeleteMessageBatch", {}, "AWS.SimpleQueueService.EmptyBatchRequest", "entry"),
-    ("ReceiveMessage", {"WaitTimeSeconds": "soon"}, "InvalidParameterValue", "WaitTimeSeconds"),
-    ("ReceiveMessage", {"WaitTimeSeconds": 21}, "InvalidParameterValue", "WaitTimeSeconds"),
-    ("ReceiveMessage", {"MaxNumberOfMessages": 0}, "InvalidParameterValue", "MaxNumberOfMessages"),
-    ("ChangeMessageVisibility", {"ReceiptHandle": "x", "VisibilityTimeout": 43_201}, "InvalidParameterValue", "VisibilityTimeout"),
-])
+@pytest.mark.parametrize(
+    "action, parameters, code, named",
+    [
+        ("Receive", {}, "InvalidAction", "ction"),
+        ("AddPermission", {}, "AWS.SimpleQueueService.UnsupportedOperation", "grant"),
+        ("DeleteMessage", {}, "MissingParameter", "ReceiptHandle"),
+        ("DeleteMessageBatch", {}, "AWS.SimpleQueueService.EmptyBatchRequest", "entry"),
+        ("ReceiveMessage", {"WaitTimeSeconds": "soon"}, "InvalidParameterValue", "WaitTimeSeconds"),
+        ("ReceiveMessage", {"WaitTimeSeconds": 21}, "InvalidParameterValue", "WaitTimeSeconds"),
+        ("ReceiveMessage", {"MaxNumberOfMessages": 0}, "InvalidParameterValue", "MaxNumberOfMessages"),
+        (
+            "ChangeMessageVisibility",
+            {"ReceiptHandle": "x", "VisibilityTimeout": 43_201},
+            "InvalidParameterValue",
+            "VisibilityTimeout",
+        ),
+    ],
+)
 def test_both_protocols_reject_bad_input_alike(signed, create_queue, action, parameters, code, named):
     parameters = {"QueueUrl": create_queue()} | parameters
     response = signed.json(action, parameters)
@@ -82,11 +117,14 @@ def test_outdated_receipt_cannot_change_visibility(sqs, create_queue):
     url = create_queue(VisibilityTimeout=600)
     sqs.send_message(QueueUrl=url, MessageBody="a")
     outdated, current = receive(sqs, url, VisibilityTimeout=0), receive(sqs, url)
-    result = sqs.change_message_visibility_batch(QueueUrl=url, Entries=[
-        {"Id": "range", "ReceiptHandle": current["ReceiptHandle"], "VisibilityTimeout": -1},
-        {"Id": "outdated", "ReceiptHandle": outdated["ReceiptHandle"], "VisibilityTimeout": 0},
-        {"Id": "current", "ReceiptHandle": current["ReceiptHandle"], "VisibilityTimeout": 0},
-    ])
+    result = sqs.change_message_visibility_batch(
+        QueueUrl=url,
+        Entries=[
+            {"Id": "range", "ReceiptHandle": current["ReceiptHandle"], "VisibilityTimeout": -1},
+            {"Id": "outdated", "ReceiptHandle": outdated["ReceiptHandle"], "VisibilityTimeout": 0},
+            {"Id": "current", "ReceiptHandle": current["ReceiptHandle"], "VisibilityTimeout": 0},
+        ],
+    )
     assert (result["Successful"], [it["Id"] for it in result["Failed"]]) == ([{"Id": "current"}], ["range", "outdated"])
     expired = receive(sqs, url, VisibilityTimeout=0)
     sqs.delete_message(QueueUrl=url, ReceiptHandle=expired["ReceiptHandle"])
@@ -107,7 +145,8 @@ def test_ending_a_visibility_timeout_counts_toward_max_receive_count(sqs, create
     seen.append(receive(sqs, dead_letters, MessageSystemAttributeNames=["All"]))
     assert [it["Attributes"]["ApproximateReceiveCount"] for it in seen] == ["1", "2", "3"]
     assert {(it["MessageId"], it["Attributes"]["ApproximateFirstReceiveTimestamp"]) for it in seen} == {
-        (sent["MessageId"], seen[0]["Attributes"]["ApproximateFirstReceiveTimestamp"])}
+        (sent["MessageId"], seen[0]["Attributes"]["ApproximateFirstReceiveTimestamp"])
+    }
     assert seen[-1]["Attributes"]["DeadLetterQueueSourceArn"] == queue_arn(url)
 
 
@@ -118,7 +157,10 @@ def test_only_requested_attributes_are_returned(sqs, create_queue):
     assert receive(sqs, url).keys() == {"MessageId", "ReceiptHandle", "MD5OfBody", "Body"}
     assert receive(sqs, url, MessageAttributeNames=["app.*", "Fo"])["MessageAttributes"] == {"app.id": value}
     message = receive(sqs, url, MessageAttributeNames=["Foo"], AttributeNames=["SenderId", "SequenceNumber"])
-    assert (message["MD5OfMessageAttributes"], message["Attributes"]) == ("ae7155c6026991b6d54b11589678bf9c", {"SenderId": "alice"})
+    assert (message["MD5OfMessageAttributes"], message["Attributes"]) == (
+        "ae7155c6026991b6d54b11589678bf9c",
+        {"SenderId": "alice"},
+    )
 
 
 def test_encoded_body_is_always_marked(sqs, client, create_queue):
@@ -134,18 +176,28 @@ def test_encoded_body_is_always_marked(sqs, client, create_queue):
 def test_attempt_id_repeats_a_receive_only_on_a_fifo_queue(sqs, create_queue, fifo):
     url = create_queue(fifo, VisibilityTimeout=600)
     for body in "ab":
-        sqs.send_message(QueueUrl=url, MessageBody=body, MessageGroupId="g", **({"MessageDeduplicationId": body} if fifo else {}))
+        sqs.send_message(
+            QueueUrl=url, MessageBody=body, MessageGroupId="g", **({"MessageDeduplicationId": body} if fifo else {})
+        )
     first, second = (
-        [it["Body"] for it in sqs.receive_message(QueueUrl=url, MaxNumberOfMessages=10, ReceiveRequestAttemptId="1").get("Messages", [])]
-        for _ in range(2))
+        [
+            it["Body"]
+            for it in sqs.receive_message(QueueUrl=url, MaxNumberOfMessages=10, ReceiveRequestAttemptId="1").get(
+                "Messages", []
+            )
+        ]
+        for _ in range(2)
+    )
     assert (first, second) == (["a", "b"], ["a", "b"] if fifo else [])
 
 
 def test_null_is_the_same_as_an_absent_parameter(signed):
     name = unique_name()
-    for action, body in [("CreateQueue", {"QueueName": name, "Attributes": None, "tags": None}),
-                         ("ListQueues", {"QueueNamePrefix": None, "MaxResults": None, "NextToken": None}),
-                         ("GetQueueAttributes", {"QueueUrl": name, "AttributeNames": None})]:
+    for action, body in [
+        ("CreateQueue", {"QueueName": name, "Attributes": None, "tags": None}),
+        ("ListQueues", {"QueueNamePrefix": None, "MaxResults": None, "NextToken": None}),
+        ("GetQueueAttributes", {"QueueUrl": name, "AttributeNames": None}),
+    ]:
         assert signed.json(action, body).status == 200, action
 
 

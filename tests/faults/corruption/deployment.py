@@ -14,8 +14,12 @@ from .workload import Unavailable, Violation, call
 TIMEOUT_SECONDS = 120
 MAX_RESTARTS = 5
 # Use the smallest possible store, so that rows are checkpointed into the tables and reads go to disk.
-SETTINGS = {"STORE__SEGMENT_BYTES": MIB, "STORE__CACHE_BYTES": MIB, "STORE__RESERVE_BYTES": 32 * MIB,
-            "SHUTDOWN__DELAY_SECONDS": 0}
+SETTINGS = {
+    "STORE__SEGMENT_BYTES": MIB,
+    "STORE__CACHE_BYTES": MIB,
+    "STORE__RESERVE_BYTES": 32 * MIB,
+    "SHUTDOWN__DELAY_SECONDS": 0,
+}
 SCRUB_INTERVAL = "STORE__SCRUB_INTERVAL_SECONDS"
 SCRUB_RATE = "STORE__SCRUB_BYTES_PER_SECOND"
 LAST_SCRUB = "tertulia_scrub_last_pass_timestamp_seconds"
@@ -50,7 +54,7 @@ class Deployment:
         self._log_start = len(self.victim.log()) if self.victim.process else 0
 
     def round_log(self):
-        return self.victim.log()[self._log_start:]
+        return self.victim.log()[self._log_start :]
 
     def bootstrap(self):
         for node in self.nodes:
@@ -61,7 +65,9 @@ class Deployment:
         ca_file = shutil.copy(self.victim.ca_file, self.sandbox.directory)
         admin = self.victim.register("admin", retry_interval=0.2)
         self.api_key = admin.expect(201, "POST", "/v1/api-keys", {"name": "campaign"})["secret"]
-        self.clients = {node: Client(node.port, ca_file, f"Bearer {self.api_key}", keep_alive=True) for node in self.nodes}
+        self.clients = {
+            node: Client(node.port, ca_file, f"Bearer {self.api_key}", keep_alive=True) for node in self.nodes
+        }
         self.monitor = Client(self.victim.port, ca_file, keep_alive=True)
         for client in [self.monitor, *self.clients.values()]:
             self.sandbox.cleanup.callback(client.close)
@@ -133,33 +139,41 @@ class Deployment:
         def check(_):
             if self.observe()[CORRUPT_STREAMS]:
                 raise Unavailable("a queue or topic is still corrupt")
+
         self.retry(self.victim, check)
 
     def wait_for_scrub(self):
         """Waits for a scrub pass that starts after this call: the second to finish, or the first of a new process."""
         previous = self.retry(self.victim, lambda _: self.observe())[LAST_SCRUB]
         for _ in range(self.can_scrub and (2 if previous else 1)):
+
             def next_pass(_):
                 if (finished_at := self.observe()[LAST_SCRUB]) <= previous:
                     raise Unavailable("the scrubber has not finished a pass")
                 return finished_at
+
             previous = self.retry(self.victim, next_pass)
 
     def wait_until_healthy(self):
         """Waits until every node reports three fully replicated members. Returns the victim's node id."""
+
         def check(_):
             metrics = self.observe()
             if metrics[CORRUPT_MESSAGES] or metrics[CORRUPT_STREAMS]:
                 raise Unavailable(f"the corruption has not been repaired: {metrics}")
             return [self._check_view(node) for node in self.nodes][0]
+
         return self.retry(self.victim, check)
 
     def _check_view(self, node):
         call(self.clients[node], "GET", "/readyz")
         view = call(self.clients[node], "GET", "/v1/cluster")
         problems = view["problems"]
-        members = [(member["role"], member["state"], member["under_replicated"], member["replicas_pending"])
-                   for member in view["members"] if member["role"] != "non_member"]
+        members = [
+            (member["role"], member["state"], member["under_replicated"], member["replicas_pending"])
+            for member in view["members"]
+            if member["role"] != "non_member"
+        ]
         if problems or members != [("member", "alive", 0, 0)] * len(self.nodes):
             raise Unavailable(f"{node.name} does not report a healthy cluster: {problems} {members}")
         if change := call(self.clients[node], "GET", "/v1/cluster/layout").get("change"):

@@ -54,7 +54,7 @@ class _Target:
     def __init__(self, name, descriptor, image, rng):
         self.name, self.descriptor, self.image, self.rng = name, descriptor, image, rng
         self.pages = range(0, len(image), PAGE_SIZE)
-        self.used_pages = [page for page in self.pages if image[page:page + PAGE_SIZE] != bytes(PAGE_SIZE)]
+        self.used_pages = [page for page in self.pages if image[page : page + PAGE_SIZE] != bytes(PAGE_SIZE)]
         self.tail = self._last_record() if name == JOURNAL else range(0)
 
     def _last_record(self):
@@ -73,7 +73,7 @@ class _Target:
         if not self.used_pages or self.rng.random() < UNTARGETED_FRACTION:
             return self.rng.randrange(len(self.image))
         page = self.rng.choice(self.used_pages)
-        return page + self.rng.randrange(len(self.image[page:page + PAGE_SIZE].rstrip(b"\0")) or 1)
+        return page + self.rng.randrange(len(self.image[page : page + PAGE_SIZE].rstrip(b"\0")) or 1)
 
     def _pick_page(self):
         return self._pick_byte() // PAGE_SIZE * PAGE_SIZE

@@ -47,9 +47,16 @@ class Plan:
 def plan_round(seed, number, is_single_node):
     rng = random.Random(f"{seed}/{number}")
     state = rng.choice([KILLED, STOPPED, RUNNING])
-    plan = Plan(seed, number, state, _plan_faults(rng), has_outage=rng.random() < 0.3,
-                drains_degraded=rng.random() < 0.5, scrubs_first=state == RUNNING or rng.random() < 0.7,
-                restarts_first=state == RUNNING and rng.random() < 0.5)
+    plan = Plan(
+        seed,
+        number,
+        state,
+        _plan_faults(rng),
+        has_outage=rng.random() < 0.3,
+        drains_degraded=rng.random() < 0.5,
+        scrubs_first=state == RUNNING or rng.random() < 0.7,
+        restarts_first=state == RUNNING and rng.random() < 0.5,
+    )
     if is_single_node and rng.random() < INDEX_FRACTION:
         return replace(plan, faults=[(rng.choice([FLIP, FLIP, ZERO]), TABLES)], targets_index=True)
     return plan
@@ -59,8 +66,10 @@ def _plan_faults(rng):
     [files] = rng.choices(*zip(*TARGETS))
     count = 1 if rng.random() < SINGLE_FAULT_FRACTION else rng.randint(3, 13)
     # The other files have a single page, or only zeros, so there is nothing to swap.
-    faults = [(rng.choice([FLIP, FLIP, ZERO] + [SWAP] * (file in (TABLES, JOURNAL))), file)
-              for file in rng.choices(files, k=count)]
+    faults = [
+        (rng.choice([FLIP, FLIP, ZERO] + [SWAP] * (file in (TABLES, JOURNAL))), file)
+        for file in rng.choices(files, k=count)
+    ]
     if rng.random() < TRUNCATION_FRACTION:
         faults = [*faults[1:3], (TRUNCATE, faults[0][1])]
     return faults

@@ -15,8 +15,11 @@ corruption without or with data loss, an exit with a corruption error, or an unr
 
 
 def print_report(results, is_single_node):
-    columns = ["faults", *(SINGLE_OUTCOMES if is_single_node else [*CLUSTER_OUTCOMES, "restarted", "unavailable"]),
-               "violations"]
+    columns = [
+        "faults",
+        *(SINGLE_OUTCOMES if is_single_node else [*CLUSTER_OUTCOMES, "restarted", "unavailable"]),
+        "violations",
+    ]
     print(f"\nAll {len(results)} rounds\n\n{_table(results, columns)}")
     single_fault = [result for result in results if len(result.faults) == 1]
     print(f"\nThe {len(single_fault)} rounds with one fault\n\n{_table(single_fault, columns)}")
@@ -26,8 +29,13 @@ def print_report(results, is_single_node):
 def _table(results, columns):
     rows = defaultdict(Counter)
     for result in results:
-        counts = {"faults": 1, result.outcome: 1, "restarted": result.restarts > 0,
-                  "unavailable": result.was_unavailable, "violations": result.violation is not None}
+        counts = {
+            "faults": 1,
+            result.outcome: 1,
+            "restarted": result.restarts > 0,
+            "unavailable": result.was_unavailable,
+            "violations": result.violation is not None,
+        }
         for fault in result.faults:
             file = fault.file.removeprefix("store/") if fault.file in (TABLES, JOURNAL) else "other"
             rows[fault.kind, file, result.plan.state].update(counts)

@@ -47,8 +47,9 @@ class Round:
         self.deployment.start_round()
         if self.plan.state != RUNNING:
             self.deployment.stop(self.victim, is_clean=self.plan.state == STOPPED)
-        self.result.faults = injection.inject(self.victim.data_dir, self.plan.faults, self.plan.random("faults"),
-                                              self.plan.targets_index)
+        self.result.faults = injection.inject(
+            self.victim.data_dir, self.plan.faults, self.plan.random("faults"), self.plan.targets_index
+        )
         self._take_snapshot()
         if self.plan.state != RUNNING:
             self.deployment.start(self.victim, scrubs=self.plan.scrubs_first)
@@ -126,7 +127,9 @@ class ClusterRound(Round):
             except Unavailable as error:
                 self.result.was_unavailable = self.has_logged(CORRUPTION_IN_LOG, log_start)
                 if not self.result.was_unavailable and time.monotonic() > deadline:
-                    raise Violation(f"a queue is unavailable with two nodes up and no corruption logged: {error}") from error
+                    raise Violation(
+                        f"a queue is unavailable with two nodes up and no corruption logged: {error}"
+                    ) from error
 
     def _repair_outcome(self):
         # A repair can start and finish between two metrics scrapes, so check the log as well.

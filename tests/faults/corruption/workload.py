@@ -88,9 +88,12 @@ class Source:
         if not self.unconfirmed:
             return
         pending = {message.receipt: (message, state) for message, state in self.unconfirmed}
-        request = {"ack": [receipt for receipt, (_, state) in pending.items() if state == SETTLED],
-                   "release": [{"receipt": receipt, "outcome": "poison"}
-                               for receipt, (_, state) in pending.items() if state == DEAD]}
+        request = {
+            "ack": [receipt for receipt, (_, state) in pending.items() if state == SETTLED],
+            "release": [
+                {"receipt": receipt, "outcome": "poison"} for receipt, (_, state) in pending.items() if state == DEAD
+            ],
+        }
         for result in call(client, "POST", f"{self.path}/settlements", request)["results"]:
             if result["status"] in ("unknown", "rejected"):
                 continue
@@ -159,12 +162,17 @@ class Workload:
 
     def run(self, node, rng):
         """Sends to every queue and the topic. Then leases some messages, and acks or poisons some of those."""
+
         def batch(fields=lambda number: {}):
             size = rng.choice([20, 200, 2000])
-            return [self._new_message(rng, rng.randint(1, size)) | fields(number) for number in range(rng.randint(20, 70))]
+            return [
+                self._new_message(rng, rng.randint(1, size)) | fields(number) for number in range(rng.randint(20, 70))
+            ]
 
         self._send(node, [self.plain], batch())
-        self._send(node, [self.mixed], batch(lambda number: {"delay_seconds": LONG_SECONDS} if number % 10 == 0 else {}))
+        self._send(
+            node, [self.mixed], batch(lambda number: {"delay_seconds": LONG_SECONDS} if number % 10 == 0 else {})
+        )
         self._send(node, [self.grouped], batch(lambda number: {"group_id": f"group-{number % 25}"}))
         self._send(node, self.subscriptions, batch(), TOPIC)
         keyed = batch(lambda number: {"dedup_id": rng.randbytes(8).hex()})
@@ -229,6 +237,7 @@ class Workload:
                     errors.append(error)
             if errors:
                 raise errors[-1]
+
         self.deployment.retry(node, run_remaining, timeout)
 
     def _resend_keyed(self, client):

@@ -92,7 +92,9 @@ CALLS
         return f"new {pascal(call.operation.tag)}Api(client).{camel(call.operation.id)}({', '.join(arguments)});"
 
     def write_model(self, type_, value):
-        return f"new {type_.name}()" + "".join(f".{camel(name)}({literal})" for name, literal in self.fields(type_, value).items())
+        return f"new {type_.name}()" + "".join(
+            f".{camel(name)}({literal})" for name, literal in self.fields(type_, value).items()
+        )
 
     def write_list(self, type_, value):
         return f"{'Set' if type_.keywords.get('uniqueItems') else 'List'}.of({self.items(type_, value)})"
@@ -190,7 +192,11 @@ CALLS
         fields = self.fields(type_, value)
 
         # An optional enum is a string in C#.
-        fields |= {name: quote(value[name]) for name in value if type_.fields[name].kind == "enum" and name not in type_.required}
+        fields |= {
+            name: quote(value[name])
+            for name in value
+            if type_.fields[name].kind == "enum" and name not in type_.required
+        }
         assignments = ", ".join(f"{name.capitalize()} = {literal}" for name, literal in fields.items())
         return f"new {type_.name} {{ {assignments} }}"
 

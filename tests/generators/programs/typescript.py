@@ -12,7 +12,9 @@ class TypeScript(Style):
         """Returns an object literal for each location that has arguments, under the key that `locations` gives it."""
         groups = {}
         for location, key in locations.items():
-            given = {it.name: call.arguments[it.name] for it in call.operation.located(location) if it.name in call.arguments}
+            given = {
+                it.name: call.arguments[it.name] for it in call.operation.located(location) if it.name in call.arguments
+            }
             if given:
                 groups[key] = quote(given["body"] if location == "body" else given)
         return groups
@@ -114,7 +116,9 @@ class Axios(Fetch):
 
     def call(self, call):
         arguments = self.positional_arguments(call, required_first(call.operation), "undefined")
-        return f"await new api.{pascal(call.operation.tag)}Api(config).{camel(call.operation.id)}({', '.join(arguments)});"
+        return (
+            f"await new api.{pascal(call.operation.tag)}Api(config).{camel(call.operation.id)}({', '.join(arguments)});"
+        )
 
     def write_model(self, type_, value):
         return object_literal(self.fields(type_, value))

@@ -44,6 +44,7 @@ def handler(source):
             raise tertulia.Retry(1)
         if action == "reject":
             raise tertulia.Reject("the producer asked for it")
+
     return handle
 
 
@@ -69,4 +70,10 @@ if __name__ == "__main__":
     with tertulia.connect() as client:
         threading.Thread(target=read_commands, args=[client], daemon=True).start()
         handlers = {tuple(source.split("/")) if "/" in source else source: handler(source) for source in sys.argv[2:]}
-        client.consume(handlers, concurrency=8, standalone=True, stop=stop, on_error=lambda error, _: report("error", **describe(error)))
+        client.consume(
+            handlers,
+            concurrency=8,
+            standalone=True,
+            stop=stop,
+            on_error=lambda error, _: report("error", **describe(error)),
+        )

@@ -49,11 +49,16 @@ def describe(error):
 
 def revive(value):
     match value:
-        case {"$time": text}: return datetime.fromisoformat(text)
-        case {"$duration": seconds}: return timedelta(seconds=seconds)
-        case {"$uuid": text}: return uuid.UUID(text)
-        case {"$outgoing": [body, options]}: return tertulia.OutgoingMessage(body, **options)
-        case {"$reader": path}: return lambda: Path(path).read_text().strip()
+        case {"$time": text}:
+            return datetime.fromisoformat(text)
+        case {"$duration": seconds}:
+            return timedelta(seconds=seconds)
+        case {"$uuid": text}:
+            return uuid.UUID(text)
+        case {"$outgoing": [body, options]}:
+            return tertulia.OutgoingMessage(body, **options)
+        case {"$reader": path}:
+            return lambda: Path(path).read_text().strip()
     return value
 
 
@@ -88,6 +93,7 @@ class Clock:
             if delay > 0 and sys._getframe(1).f_globals["__name__"].startswith("tertulia."):
                 emit("sleeping")
             return original(delay, *arguments)
+
         self.now = time.monotonic()
         asyncio.BaseEventLoop.time, asyncio.sleep = paused_time, sleep
         emit("paused")
@@ -118,6 +124,7 @@ def recorded(call):
     with contextlib.ExitStack() as stack:
         if "traceparent" in call:
             from opentelemetry import context, propagate
+
             stack.callback(context.detach, context.attach(propagate.extract(call)))
         try:
             if "observed_size" in call:
@@ -133,9 +140,14 @@ def invoking(client, command):
     """Yields the call, and a function that reports its result."""
     report = partial(emit, "returned", tag=command["tag"])
     try:
-        yield partial(getattr(client, command["method"]), *command["args"], **command["options"], **command["verbatim"]), report
+        yield (
+            partial(getattr(client, command["method"]), *command["args"], **command["options"], **command["verbatim"]),
+            report,
+        )
     except (tertulia.TertuliaError, TypeError, ValueError) as error:
-        results = [describe(result) if isinstance(result, Exception) else result for result in getattr(error, "results", ())]
+        results = [
+            describe(result) if isinstance(result, Exception) else result for result in getattr(error, "results", ())
+        ]
         report(error=describe(error) | {"results": results})
 
 
@@ -145,8 +157,16 @@ def record_spans():
 
     class Reporter(SpanProcessor):
         def on_end(self, span):
-            emit("span", name=span.name, role=span.kind.name, attributes=dict(span.attributes), failed=not span.status.is_ok,
-                 id=f"{span.context.span_id:016x}", links=[f"{link.context.span_id:016x}" for link in span.links])
+            emit(
+                "span",
+                name=span.name,
+                role=span.kind.name,
+                attributes=dict(span.attributes),
+                failed=not span.status.is_ok,
+                id=f"{span.context.span_id:016x}",
+                links=[f"{link.context.span_id:016x}" for link in span.links],
+            )
+
     provider = TracerProvider()
     provider.add_span_processor(Reporter())
     trace.set_tracer_provider(provider)
@@ -156,6 +176,7 @@ def current_traceparent():
     if "opentelemetry.context" not in sys.modules:
         return None
     from opentelemetry import propagate
+
     propagate.inject(carrier := {})
     return carrier.get("traceparent")
 
@@ -163,22 +184,45 @@ def current_traceparent():
 @contextlib.contextmanager
 def handling(message, default_action, handler):
     """Reports a message and performs its action. Yields that, and a function that says whether the handler must keep waiting."""
+
     def must_wait():
         if action == "wait" and message.cancelled.is_set():
             raise InterruptedError
         if action == "slow":
             return time.monotonic() < started + 1
         return action in ("wait", "hang", "block later") and not finished.is_set()
+
     started = time.monotonic()
     action = message.attributes.get("action", default_action)
     running.add(message)
     try:
-        names = ("id", "content_type", "attributes", "attribute_types", "group", "priority", "failure_count",
-                 "uuid", "suspect", "dedup_id", "sender", "sent_at", "scheduled_at", "topic")
+        names = (
+            "id",
+            "content_type",
+            "attributes",
+            "attribute_types",
+            "group",
+            "priority",
+            "failure_count",
+            "uuid",
+            "suspect",
+            "dedup_id",
+            "sender",
+            "sent_at",
+            "scheduled_at",
+            "topic",
+        )
         fields = {name: getattr(message, name) for name in names}
-        emit("handling", **fields, base64=base64.b64encode(message.body).decode(), handler=handler,
-             running=[other.dedup_id for other in list(running)], members=dir(message) if action == "wait" else None,
-             json=message.json() if message.content_type == "application/json" else None, traceparent=current_traceparent())
+        emit(
+            "handling",
+            **fields,
+            base64=base64.b64encode(message.body).decode(),
+            handler=handler,
+            running=[other.dedup_id for other in list(running)],
+            members=dir(message) if action == "wait" else None,
+            json=message.json() if message.content_type == "application/json" else None,
+            traceparent=current_traceparent(),
+        )
         if action == "raise":
             raise RuntimeError("é".ljust(5000, "🧉"))
         if action == "raise with cause":
@@ -218,8 +262,14 @@ def handling_batch(messages, default_action, handler):
     key = tuple(messages)
     running_batches.add(key)
     try:
-        emit("batch", ids=[message.id for message in messages], bodies=[message.text() for message in messages], handler=handler,
-             running=[[message.text() for message in batch] for batch in list(running_batches)], traceparent=current_traceparent())
+        emit(
+            "batch",
+            ids=[message.id for message in messages],
+            bodies=[message.text() for message in messages],
+            handler=handler,
+            running=[[message.text() for message in batch] for batch in list(running_batches)],
+            traceparent=current_traceparent(),
+        )
         yield
         if any(message.attributes.get("action", default_action) == "raise for batch" for message in messages):
             raise RuntimeError("the batch has failed")
@@ -243,6 +293,7 @@ def consume_arguments(command, handler, stop):
 
     def on_error(error, message):
         emit("error", **describe(error), id=message and message.id)
+
     options = command["options"] | {"stop": None if command["signals"] else stop, "on_error": on_error}
     if "queues" in command:
         return [{name: partial(handler, name=name) for name in command["queues"]}], options
@@ -301,20 +352,31 @@ class Sync:
     def read(self, commands):
         for command in map(parse, driver.makefile(encoding="utf-8")):
             match command["command"]:
-                case "call": threading.Thread(target=self.call, args=[command]).start()
-                case "invoke": threading.Thread(target=self.invoke, args=[command]).start()
-                case "consume" if command["background"]: threading.Thread(target=self.consume, args=[command]).start()
-                case "finish": finished.set()
-                case "stop": self.stop.set()
-                case "pause": clock.pause()
-                case "advance": clock.advance(command["seconds"])
-                case _: commands.put(command)
+                case "call":
+                    threading.Thread(target=self.call, args=[command]).start()
+                case "invoke":
+                    threading.Thread(target=self.invoke, args=[command]).start()
+                case "consume" if command["background"]:
+                    threading.Thread(target=self.consume, args=[command]).start()
+                case "finish":
+                    finished.set()
+                case "stop":
+                    self.stop.set()
+                case "pause":
+                    clock.pause()
+                case "advance":
+                    clock.advance(command["seconds"])
+                case _:
+                    commands.put(command)
 
     def call(self, command):
         def work(calls):
             for call in calls:
                 with recorded(call) as body:
-                    call["result"] = {"id": getattr(self.client, command["method"])(command["target"], body, **call["options"])}
+                    call["result"] = {
+                        "id": getattr(self.client, command["method"])(command["target"], body, **call["options"])
+                    }
+
         calls, parallel = command["calls"], command["parallel"]
         threads = [Caller(target=work, args=[calls[index::parallel]]) for index in range(parallel)]
         for thread in threads:
@@ -339,6 +401,7 @@ class Sync:
                 for message in messages:
                     with failing_alone(message):
                         handler(message, name)
+
         arguments, options = consume_arguments(command, batch_handler if command["batch"] else handler, self.stop)
         with reporting_stop():
             (self.client.consume_batch if command["batch"] else self.client.consume)(*arguments, **options)
@@ -376,13 +439,20 @@ class Async:
         async with asyncio.TaskGroup() as tasks:
             while (command := parse(await asyncio.to_thread(commands.readline)))["command"] != "close":
                 match command["command"]:
-                    case "call": tasks.create_task(self.call(command))
-                    case "invoke": tasks.create_task(self.invoke(command))
-                    case "consume": tasks.create_task(self.consume(command))
-                    case "finish": finished.set()
-                    case "stop": self.stop.set()
-                    case "pause": clock.pause()
-                    case "advance": clock.advance(command["seconds"])
+                    case "call":
+                        tasks.create_task(self.call(command))
+                    case "invoke":
+                        tasks.create_task(self.invoke(command))
+                    case "consume":
+                        tasks.create_task(self.consume(command))
+                    case "finish":
+                        finished.set()
+                    case "stop":
+                        self.stop.set()
+                    case "pause":
+                        clock.pause()
+                    case "advance":
+                        clock.advance(command["seconds"])
             clock.resume()
             await self.client.close()
         deadline, own = time.monotonic() + CLEANUP_SECONDS, {asyncio.current_task()}
@@ -396,7 +466,10 @@ class Async:
         async def work(calls):
             for call in calls:
                 with recorded(call) as body:
-                    call["result"] = {"id": await getattr(self.client, command["method"])(command["target"], body, **call["options"])}
+                    call["result"] = {
+                        "id": await getattr(self.client, command["method"])(command["target"], body, **call["options"])
+                    }
+
         calls, parallel = command["calls"], command["parallel"]
         workers = asyncio.gather(*(work(calls[index::parallel]) for index in range(parallel)))
         await asyncio.sleep(0)
@@ -420,6 +493,7 @@ class Async:
                 for message in messages:
                     with failing_alone(message):
                         await handler(message, name)
+
         arguments, options = consume_arguments(command, batch_handler if command["batch"] else handler, self.stop)
         with reporting_stop():
             await (self.client.consume_batch if command["batch"] else self.client.consume)(*arguments, **options)

@@ -28,9 +28,14 @@ def subscribe(name):
     topic = sns.create_topic(Name=name, Attributes={"FifoTopic": "true"} if name.endswith(".fifo") else {})["TopicArn"]
     redrive = {"deadLetterTargetArn": create_queue(f"dead-{name}")[1], "maxReceiveCount": PLAN["receives"]}
     url, arn = create_queue(name, VisibilityTimeout=str(PLAN["visibility"]), RedrivePolicy=json.dumps(redrive))
-    subscription = sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=arn, Attributes={"RawMessageDelivery": "true"})
-    sns.set_subscription_attributes(SubscriptionArn=subscription["SubscriptionArn"], AttributeName="FilterPolicy",
-                                    AttributeValue=json.dumps({"color": [PLAN["color"]]}))
+    subscription = sns.subscribe(
+        TopicArn=topic, Protocol="sqs", Endpoint=arn, Attributes={"RawMessageDelivery": "true"}
+    )
+    sns.set_subscription_attributes(
+        SubscriptionArn=subscription["SubscriptionArn"],
+        AttributeName="FilterPolicy",
+        AttributeValue=json.dumps({"color": [PLAN["color"]]}),
+    )
     for _ in range(2):
         threading.Thread(target=consume, args=[name, url], daemon=True).start()
     return topic
@@ -52,7 +57,11 @@ threading.excepthook = lambda error: (threading.__excepthook__(error), os._exit(
 topics = {name: subscribe(name) for name in PLAN["names"]}
 for name, number, color, group, deduplication_id in messages():
     fifo = {"MessageGroupId": group, "MessageDeduplicationId": deduplication_id} if group else {}
-    sns.publish(TopicArn=topics[name], Message=json.dumps({"number": number}),
-                MessageAttributes={"color": {"DataType": "String", "StringValue": color}}, **fifo)
+    sns.publish(
+        TopicArn=topics[name],
+        Message=json.dumps({"number": number}),
+        MessageAttributes={"color": {"DataType": "String", "StringValue": color}},
+        **fifo,
+    )
     time.sleep(PLAN["interval"])
 threading.Event().wait()

@@ -15,8 +15,14 @@ def subscribe(name):
     # tomodachi adds the suffix itself.
     stem = name.removesuffix(".fifo")
     return tomodachi.aws_sns_sqs(
-        stem, queue_name=name, fifo=name == FIFO, filter_policy={"color": [PLAN["color"]]}, visibility_timeout=PLAN["visibility"],
-        dead_letter_queue_name=f"dead-{name}", max_receive_count=PLAN["receives"])
+        stem,
+        queue_name=name,
+        fifo=name == FIFO,
+        filter_policy={"color": [PLAN["color"]]},
+        visibility_timeout=PLAN["visibility"],
+        dead_letter_queue_name=f"dead-{name}",
+        max_receive_count=PLAN["receives"],
+    )
 
 
 async def handle(name, message):
@@ -44,6 +50,11 @@ class Service(tomodachi.Service):
     async def publish(self):
         for name, number, color, group, deduplication_id in messages():
             await tomodachi.aws_sns_sqs_publish(
-                self, json.dumps({"number": number}), topic=name.removesuffix(".fifo"), message_attributes={"color": color},
-                group_id=group, deduplication_id=deduplication_id)
+                self,
+                json.dumps({"number": number}),
+                topic=name.removesuffix(".fifo"),
+                message_attributes={"color": color},
+                group_id=group,
+                deduplication_id=deduplication_id,
+            )
             await asyncio.sleep(PLAN["interval"])

@@ -18,7 +18,11 @@ def messages():
     """Yields the topic, number, color, group and deduplication id of each message. Publish one before taking the next."""
     for number in itertools.takewhile(lambda _: not os.path.exists("stop"), itertools.count()):
         for name in PLAN["names"]:
-            fifo = (f"group-{number % PLAN['groups']}", f"{PLAN['color']}-{number}") if name.endswith(".fifo") else (None, None)
+            fifo = (
+                (f"group-{number % PLAN['groups']}", f"{PLAN['color']}-{number}")
+                if name.endswith(".fifo")
+                else (None, None)
+            )
             yield name, number, PLAN["colors"][number % 2], *fifo
             record(f"{name}.sent", number)
     record("stopped")

@@ -15,7 +15,9 @@ urls = {queue: sqs.get_queue_url(QueueName=queue)["QueueUrl"] for queue in QUEUE
 
 def consume(queue):
     while True:
-        messages = sqs.receive_message(QueueUrl=urls[queue], MaxNumberOfMessages=10, WaitTimeSeconds=20).get("Messages", [])
+        messages = sqs.receive_message(QueueUrl=urls[queue], MaxNumberOfMessages=10, WaitTimeSeconds=20).get(
+            "Messages", []
+        )
         for message in messages:
             record(f"{queue}.handled", message["Body"])
         if messages:

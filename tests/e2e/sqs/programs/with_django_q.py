@@ -9,9 +9,20 @@ from django.conf import settings
 from django.core.management import call_command
 
 settings.configure(
-    SECRET_KEY="test", INSTALLED_APPS=["django_q"], DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}},
-    Q_CLUSTER={"name": os.environ["QUEUE"], "workers": 1, "timeout": 2, "retry": 3, "bulk": 10, "queue_limit": 100, "scheduler": False,
-               "sqs": {"aws_region": os.environ["AWS_REGION"], "receive_message_wait_time_seconds": 1}})
+    SECRET_KEY="test",
+    INSTALLED_APPS=["django_q"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}},
+    Q_CLUSTER={
+        "name": os.environ["QUEUE"],
+        "workers": 1,
+        "timeout": 2,
+        "retry": 3,
+        "bulk": 10,
+        "queue_limit": 100,
+        "scheduler": False,
+        "sqs": {"aws_region": os.environ["AWS_REGION"], "receive_message_wait_time_seconds": 1},
+    },
+)
 django.setup()
 
 
