@@ -384,7 +384,7 @@ fn discard_body(response: Response, request: &mut Request) -> Response {
 fn check_query(op: &Operation, ctx: &RequestContext) -> Option<Problem> {
     // Event stream clients add their own parameters when they reconnect, and give up after an
     // error.
-    if !op.is_versioned() || ctx.query.is_empty() || op.is_event_stream() {
+    if !op.is_versioned() || ctx.query.is_empty() || op.is_event_stream {
         return None;
     }
     let known = spec::query_parameters(op.id);
@@ -510,7 +510,7 @@ fn record_request(
 
     // Probes, scrapes and successful message operations are logged only at debug level. Metrics
     // already count them, and logging each one would cost more than serving it.
-    let is_routine = ctx.is_message_operation() || route == "/metrics";
+    let is_routine = ctx.is_routine() || route == "/metrics";
     if ctx.is_probe() || (status < 400 && is_routine) {
         tracing::debug!(method, route, status, user, address = %ctx.address, duration_us, request_id, "request");
     } else {

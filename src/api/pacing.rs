@@ -55,7 +55,7 @@ pub(super) async fn wait(
     route: Option<MatchedPath>,
 ) -> Result<(), Problem> {
     let is_paced = route.is_some_and(|route| match route.operation {
-        Some(operation) => operation.id == "get_metrics",
+        Some(operation) => operation.is_paced,
         None => {
             route.template != tertulia_request::routes::WEBSOCKET_PATH
                 && EXTRA_PATHS.contains(&route.template)

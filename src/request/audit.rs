@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn every_path_parameter_except_the_receipt_is_logged() {
-        for op in OPERATIONS {
+        for op in OPERATIONS.iter() {
             for placeholder in op.path.split('/').filter(|it| it.starts_with('{')) {
                 let is_logged = parameter_key(placeholder).is_some();
                 assert_eq!(is_logged, placeholder != "{receipt}", "{}", op.path);
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn only_reads_and_the_message_path_are_not_always_recorded() {
-        let exempt = OPERATIONS.iter().filter(|op| !op.is_read() && !op.is_always_audited());
+        let exempt = OPERATIONS.iter().filter(|op| !op.is_read && !op.is_always_audited());
         for op in exempt {
             let is_lease =
                 ["/leases", "/settlements", "/heartbeats"].iter().any(|it| op.path.contains(it));

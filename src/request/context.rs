@@ -74,7 +74,7 @@ impl RequestContext {
 impl RequestInfo {
     /// Returns whether the request is a write operation.
     pub fn is_write(&self) -> bool {
-        self.operation.is_some_and(|op| !op.is_read())
+        self.operation.is_some_and(|op| !op.is_read)
             || self.mom.is_some_and(MomCall::is_write)
             || self.aws_action().is_some_and(|action| !action.is_read)
     }
@@ -87,7 +87,7 @@ impl RequestInfo {
     /// Returns whether the request is a liveness or readiness probe. Probes are served even under
     /// overload.
     pub fn is_probe(&self) -> bool {
-        self.operation.is_some_and(|op| matches!(op.id, "get_liveness" | "get_readiness"))
+        self.operation.is_some_and(|op| op.is_probe)
     }
 
     /// Returns whether the request requires authentication.
@@ -110,7 +110,7 @@ impl RequestInfo {
 
     /// Returns whether the request imports messages or definitions.
     pub fn is_import(&self) -> bool {
-        self.operation.is_some_and(|op| op.id.starts_with("import_"))
+        self.operation.is_some_and(|op| op.is_import)
     }
 
     /// Returns whether an administrator is importing messages or definitions.
@@ -122,10 +122,14 @@ impl RequestInfo {
                 .is_some_and(|(caller, _)| self.app.broker.access.is_admin(caller))
     }
 
-    /// Returns whether this is a high-volume operation that clients call for every message.
+    /// Returns whether the access log has the request only at debug level if it succeeds.
+    pub fn is_routine(&self) -> bool {
+        self.operation.is_some_and(|op| op.is_routine) || self.is_message_operation()
+    }
+
+    /// Returns whether this is a legacy or AWS operation that clients call for every message.
     pub fn is_message_operation(&self) -> bool {
-        self.operation.is_some_and(|op| op.tag == "messages")
-            || self.mom_operation().is_some_and(MomOperation::is_message_operation)
+        self.mom_operation().is_some_and(MomOperation::is_message_operation)
             || self.aws_action().is_some_and(|action| action.is_message_operation)
     }
 

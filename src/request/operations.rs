@@ -1,5 +1,7 @@
-//! The operations table, with one entry per API operation. It drives the OpenAPI document, the
-//! check of returned error codes, the `Allow` header and the route templates in logs.
+//! The operations table, with one row per API operation. The row holds the operation's policy, such
+//! as its auditing and its body limit, and nothing follows from its id or its tag. The table also
+//! drives the OpenAPI document, the check of returned error codes, the `Allow` header and the route
+//! templates in logs.
 
 mod table;
 
@@ -83,6 +85,76 @@ impl AccessRule {
     }
 }
 
+/// How an operation treats an API key that has scopes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScopedKeys {
+    /// The key is rejected before the handler runs, as in account and cluster administration.
+    Rejected,
+    /// The handler rejects a request that is outside the key's scopes.
+    Checked,
+    /// The handler omits the results that are outside the key's scopes, and never rejects the key.
+    Filtered,
+}
+
+/// Which requests to an operation get an audit record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Audit {
+    /// Every request.
+    Always,
+    /// Only those that are denied or need the administrator role. This is for reads, and for the
+    /// operations that clients call for each message.
+    IfDeniedOrAdmin,
+}
+
+/// The request body of an operation, with its example for the OpenAPI document.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Body {
+    /// The operation takes no body.
+    None,
+    /// A JSON document.
+    Json { example: &'static str },
+    /// The body of a message, whose other fields are query parameters.
+    RawMessage { example: &'static str },
+}
+
+impl Body {
+    /// Returns the example as JSON text, or `None` if there is no body.
+    pub fn example(self) -> Option<&'static str> {
+        match self {
+            Self::None => None,
+            Self::Json { example } | Self::RawMessage { example } => Some(example),
+        }
+    }
+}
+
+/// The size limit of a request body. It applies to an operation that takes a body and requires
+/// credentials. All others are limited to [`limits::PUBLIC_BODY_BYTES_MAX`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BodyLimit {
+    /// [`limits::CONTROL_BODY_BYTES_MAX`].
+    Standard,
+    /// Only the node's global limit.
+    NodeWide,
+}
+
+/// A named example of a request body.
+#[derive(Clone, Copy, Debug)]
+pub struct Example {
+    pub name: &'static str,
+    pub summary: &'static str,
+    pub json: &'static str,
+}
+
+/// The OpenAPI links of a successful response: the operations that can follow it.
+#[derive(Clone, Copy, Debug)]
+pub struct Links {
+    /// The ids of the target operations.
+    pub to: &'static [&'static str],
+    /// The path parameters of the targets, each with the runtime expression that supplies its
+    /// value.
+    pub parameters: &'static [(&'static str, &'static str)],
+}
+
 /// An API operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Operation {
@@ -94,30 +166,63 @@ pub struct Operation {
     pub path: &'static str,
     /// The OpenAPI tag.
     pub tag: &'static str,
-    /// Who is authorized to call the operation.
-    pub access: AccessRule,
-    /// Whether the operation takes a request body.
-    pub has_body: bool,
-    /// Whether successful responses have an `ETag` header.
-    pub has_etag: bool,
-    /// The success statuses and their descriptions.
-    pub success: &'static [(u16, &'static str)],
     /// The description in the OpenAPI document. May be empty.
     pub description: &'static str,
+
+    /// Who is authorized to call the operation.
+    pub access: AccessRule,
+    /// Whether a scoped API key can call the operation.
+    pub scoped_keys: ScopedKeys,
+    /// Which requests get an audit record.
+    pub audit: Audit,
+    /// Whether the operation is read-only.
+    pub is_read: bool,
+    /// Whether the access log has successful requests only at debug level.
+    pub is_routine: bool,
+    /// Whether the operation responds with server-sent events. If so, it ignores unknown query
+    /// parameters.
+    pub is_event_stream: bool,
+    /// Whether the operation restores messages or definitions. An administrator's import is exempt
+    /// from the rate limit, and has its own rules for buffering the body.
+    pub is_import: bool,
+    /// Whether the operation is a liveness or readiness probe, which is served even under overload.
+    pub is_probe: bool,
+    /// Whether the requests of each address are spaced, because anyone can ask for a costly
+    /// response.
+    pub is_paced: bool,
+    /// Whether a write is canceled when its client disconnects, instead of running to completion.
+    /// A read is always canceled.
+    pub cancel_on_disconnect: bool,
+
+    /// The request body.
+    pub body: Body,
+    /// The size limit of the request body.
+    pub body_limit: BodyLimit,
+    /// Examples of the request body, in addition to the one in `body`.
+    pub extra_examples: &'static [Example],
+    /// The names and example values of the path parameters for which the usual example does not fit.
+    pub path_examples: &'static [(&'static str, &'static str)],
+
+    /// The success statuses and their descriptions.
+    pub success: &'static [(u16, &'static str)],
+    /// The headers of successful responses, in addition to `X-Request-Id`.
+    pub response_headers: &'static [&'static str],
+    /// The operations that can follow a successful call.
+    pub links: Option<Links>,
     /// The error codes specific to this operation, in addition to those that similar operations
     /// share.
     extra_codes: &'static [Code],
 }
 
 impl Operation {
-    /// Returns whether the operation responds with server-sent events.
-    pub fn is_event_stream(&self) -> bool {
-        self.id.starts_with("stream_")
+    /// Returns whether the operation takes a request body.
+    pub fn has_body(&self) -> bool {
+        !matches!(self.body, Body::None)
     }
 
     /// Returns whether the request body is the body of a message, instead of a JSON document.
     pub fn takes_raw_message(&self) -> bool {
-        matches!(self.id, "send_raw_message" | "publish_raw_message")
+        matches!(self.body, Body::RawMessage { .. })
     }
 
     /// Returns every error code that the operation can return, sorted by status.
@@ -133,7 +238,7 @@ impl Operation {
             (self.is_versioned(), &[codes::VALIDATION_FAILED, codes::NOT_ENOUGH_REPLICAS]),
             (!self.access.is_public(), &[codes::UNAUTHENTICATED, codes::RATE_LIMITED]),
             (self.may_reject_scoped_key(), &[codes::FORBIDDEN]),
-            (self.has_body, BODY_CODES),
+            (self.has_body(), BODY_CODES),
         ];
         rules.iter().any(|(applies, codes)| *applies && codes.contains(&code))
     }
@@ -153,17 +258,13 @@ impl Operation {
     /// Returns the maximum size of the request body in bytes, or `None` if only the node's global
     /// limit applies.
     pub fn body_bytes_max(&self) -> Option<usize> {
-        match self.access {
-            AccessRule::Public | AccessRule::OpenRegistration => {
-                Some(limits::PUBLIC_BODY_BYTES_MAX)
-            }
-            _ if !self.has_body => Some(limits::PUBLIC_BODY_BYTES_MAX),
-            _ if matches!(self.id, "send_messages" | "publish_messages") => None,
-            _ if self.takes_raw_message() => None,
-            _ if self.id.starts_with("import_") => None,
-            // A batch of releases may carry a stack trace for each message.
-            _ if self.id.starts_with("settle_") => None,
-            _ => Some(limits::CONTROL_BODY_BYTES_MAX),
+        if self.access.is_public() || !self.has_body() {
+            return Some(limits::PUBLIC_BODY_BYTES_MAX);
+        }
+
+        match self.body_limit {
+            BodyLimit::Standard => Some(limits::CONTROL_BODY_BYTES_MAX),
+            BodyLimit::NodeWide => None,
         }
     }
 
@@ -172,53 +273,20 @@ impl Operation {
         !matches!(self.access, AccessRule::Public | AccessRule::OpenRegistration)
     }
 
-    /// Returns whether a scoped API key can call the operation. Messaging operations accept scoped
-    /// keys, while account and cluster administration operations do not. An operation with a new
-    /// tag rejects them until the tag is listed here.
+    /// Returns whether a scoped API key can call the operation.
     pub fn accepts_scoped_keys(&self) -> bool {
-        matches!(self.tag, "queues" | "messages" | "topics" | "subscriptions" | "stats")
+        self.scoped_keys != ScopedKeys::Rejected
     }
 
     /// Returns whether the operation can reject a scoped API key. Public operations ignore
-    /// credentials, and list operations filter their results instead.
+    /// credentials.
     fn may_reject_scoped_key(&self) -> bool {
-        self.access != AccessRule::Public
-            && !matches!(
-                self.id,
-                "list_queues" | "list_topics" | "list_stats" | "get_stats_history" | "list_workers"
-            )
+        self.access != AccessRule::Public && self.scoped_keys != ScopedKeys::Filtered
     }
 
-    /// Returns whether every request gets an audit record. That is the default for a write. Reads
-    /// and the operations that clients call for each message are recorded only if they are denied
-    /// or need the administrator role.
+    /// Returns whether every request gets an audit record.
     pub fn is_always_audited(&self) -> bool {
-        !self.is_read()
-            && !matches!(
-                self.id,
-                "send_messages"
-                    | "publish_messages"
-                    | "send_raw_message"
-                    | "publish_raw_message"
-                    | "receive_messages"
-                    | "ack_message"
-                    | "extend_lease"
-                    | "release_message"
-                    | "settle_messages"
-                    | "record_queue_heartbeat"
-                    | "record_subscription_heartbeat"
-                    | "receive_subscription_messages"
-                    | "ack_subscription_message"
-                    | "extend_subscription_lease"
-                    | "release_subscription_message"
-                    | "settle_subscription_messages"
-                    | "test_filters"
-            )
-    }
-
-    /// Returns whether the operation is read-only. A search uses POST to keep its text out of URLs.
-    pub fn is_read(&self) -> bool {
-        self.method == "GET" || self.id.starts_with("search_")
+        self.audit == Audit::Always
     }
 }
 
@@ -281,10 +349,20 @@ mod tests {
     fn table_entries_are_complete() {
         let ids: std::collections::BTreeSet<_> = OPERATIONS.iter().map(|o| o.id).collect();
         assert_eq!(ids.len(), OPERATIONS.len());
-        for operation in OPERATIONS {
+        for operation in OPERATIONS.iter() {
             assert!(TAGS.iter().any(|(tag, _)| *tag == operation.tag), "{}", operation.id);
             assert!(!operation.success.is_empty(), "{}", operation.id);
             assert!(operation.declares_code("internal") && operation.declares_code("overloaded"));
+        }
+    }
+
+    #[test]
+    fn reads_agree_with_their_methods() {
+        for operation in OPERATIONS.iter() {
+            // A POST can be either, because a search is a read.
+            if operation.method != "POST" {
+                assert_eq!(operation.is_read, operation.method == "GET", "{}", operation.id);
+            }
         }
     }
 }

@@ -23,9 +23,6 @@ use tertulia_httpd::in_flight::SlotGuard;
 /// A running handler. The future is `'static`, so it can continue after the client disconnects.
 pub type HandlerFuture = BoxFuture<'static, poem::Result<Response>>;
 
-/// The write operations that are canceled when the client disconnects.
-const CANCEL_ON_DISCONNECT: [&str; 2] = ["receive_messages", "receive_subscription_messages"];
-
 /// A handler that runs in its request's task. If the handler of a write is dropped before it
 /// completes, it continues in a new task. This is rare, so most requests avoid the cost of
 /// spawning.
@@ -67,7 +64,7 @@ impl<'a> RunningHandler<'a> {
         body: Option<Reservation>,
         ctx: &'a RequestContext,
     ) -> Self {
-        let is_cancelable = ctx.operation.is_some_and(|op| CANCEL_ON_DISCONNECT.contains(&op.id))
+        let is_cancelable = ctx.operation.is_some_and(|op| op.cancel_on_disconnect)
             || ctx.aws_action().is_some_and(|action| action.is_receive);
         Self {
             work: Some(Work { future, has_written: false, _slot: slot, _body: body }),

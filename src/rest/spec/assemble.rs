@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use tertulia_dto as dto;
 use tertulia_dto::problem;
 use tertulia_protocol::settings::Kind;
-use tertulia_request::operations::{AccessRule, OPERATIONS, Operation, TAGS};
+use tertulia_request::operations::{AccessRule, Example, OPERATIONS, Operation, TAGS};
 use tertulia_types::codes::{self, Code};
 use tertulia_types::problem::Problem;
 
@@ -115,7 +115,7 @@ fn tags() -> Value {
 /// Builds the `paths` object, with operations in table order.
 fn paths(generated: &mut Value) -> Value {
     let mut paths = Mapping::new();
-    for op in OPERATIONS {
+    for op in OPERATIONS.iter() {
         let method = op.method.to_lowercase();
         let handler = generated
             .get_mut(op.path)
@@ -155,18 +155,16 @@ fn operation(op: &Operation, mut generated: Value) -> Value {
 
 /// Adds the example of a request body, or named examples if the operation has several.
 fn add_request_examples(op: &Operation, media: &mut Value) {
-    let example = examples::request(op.id)
-        .unwrap_or_else(|| panic!("operation `{}` has no request example", op.id));
-    let variants = examples::request_variants(op.id);
-    if variants.is_empty() {
+    let Some(example) = op.body.example() else { return };
+    if op.extra_examples.is_empty() {
         media["example"] = parse_json(example);
         return;
     }
 
-    let plain = examples::Variant { name: "plain", summary: "Minimal example", json: example };
-    let entries = std::iter::once(&plain).chain(variants).map(|variant| {
-        let entry = map([("summary", variant.summary.into()), ("value", parse_json(variant.json))]);
-        (variant.name.into(), entry)
+    let plain = Example { name: "plain", summary: "Minimal example", json: example };
+    let entries = std::iter::once(&plain).chain(op.extra_examples).map(|example| {
+        let entry = map([("summary", example.summary.into()), ("value", parse_json(example.json))]);
+        (example.name.into(), entry)
     });
     media["examples"] = Value::Mapping(entries.collect());
 }
@@ -184,9 +182,9 @@ fn security(access: AccessRule) -> Value {
 /// the example values.
 fn with_example(op: &Operation, mut parameter: Value) -> Value {
     let name = parameter["name"].as_str().unwrap_or_default().to_owned();
-    if parameter["in"] == "path" {
-        let example = examples::path_parameter(op.id, &name)
-            .unwrap_or_else(|| panic!("path parameter `{name}` has no example"));
+    if parameter["in"] == "path"
+        && let Some(example) = examples::path_parameter(op, &name)
+    {
         parameter["example"] = example.into();
     }
     parameter
@@ -229,21 +227,14 @@ fn responses(op: &Operation, generated: &Value) -> Value {
 }
 
 fn success_response(op: &Operation, description: &str, content: Option<&Value>) -> Value {
-    let extra_headers: &[&str] = match op.id {
-        "stream_messages" | "stream_subscription_messages" => &["X-Consumer-Id"],
-        "delete_all_user_api_keys" => &["X-Background-Work"],
-        _ if op.has_etag => &["ETag"],
-        _ => &[],
-    };
-
     let mut response = Mapping::new();
     response.insert("description".into(), description.into());
-    response.insert("headers".into(), headers(extra_headers));
+    response.insert("headers".into(), headers(op.response_headers));
     if let Some(content) = content {
         response.insert("content".into(), content_with_example(content.clone()));
     }
-    if let Some(links) = links::for_operation(op.id) {
-        response.insert("links".into(), links);
+    if let Some(links) = op.links {
+        response.insert("links".into(), links::to_object(links));
     }
     Value::Mapping(response)
 }
@@ -257,9 +248,9 @@ fn content_with_example(mut content: Value) -> Value {
             .and_then(|r| r.rsplit('/').next())
             .or(kind.as_str())
             .unwrap_or_default();
-        let example = examples::response(name);
-        media["example"] =
-            parse_json(&example.unwrap_or_else(|| panic!("response `{name}` has no example")));
+        if let Some(example) = examples::response(name) {
+            media["example"] = parse_json(&example);
+        }
     }
     content
 }
@@ -273,7 +264,7 @@ fn response_name(group: &[Code]) -> String {
 /// Builds the shared error responses, without duplicates.
 fn problem_responses() -> Value {
     let mut responses = BTreeMap::new();
-    for op in OPERATIONS {
+    for op in OPERATIONS.iter() {
         for group in op.codes().chunk_by(|a, b| a.status == b.status) {
             responses.insert(response_name(group), problem_response(group));
         }

@@ -1,12 +1,12 @@
-//! Examples for the OpenAPI document. They follow one scenario: alice registers, creates the queue
-//! `orders`, then sends, receives and acknowledges a message. The topic examples use the topic
-//! `news` and its subscription `sports`. Each request works unmodified on a new node, except that
-//! receipts and ids must be filled in.
+//! The examples that operations share in the OpenAPI document: path parameters by name, responses
+//! by schema, and errors by code. They continue the scenario of the request examples, which are in
+//! the rows of the operations table. If one is missing, the document omits it and a test fails.
 
 use tertulia_broker::error::{FieldViolation, Outcome};
 use tertulia_dto::problem::Problem;
 use tertulia_dto::settings;
 use tertulia_protocol::settings::{Change, DeliveryChange, QueueChange, TopicChange};
+use tertulia_request::operations::Operation;
 use tertulia_types::codes::{self, Code};
 
 /// The request id used in examples.
@@ -14,140 +14,27 @@ const REQUEST_ID: &str = "Zm9vYmFyYmF6cXV4MTIzNA";
 /// The node id used in examples.
 const NODE: &str = "5f0c1d2e3a4b5c6d";
 
-/// Returns the example request body for an operation id.
-pub fn request(operation: &str) -> Option<&'static str> {
-    Some(match operation {
-        "register_user" => r#"{"username": "alice", "password": "correct horse"}"#,
-        "update_user" => r#"{"password": "correct horse", "current_password": "correct horse"}"#,
-        "create_session" => r#"{"username": "alice", "password": "correct horse"}"#,
-        "change_layout" => {
-            r#"{"kind": "replace", "node": "5f0c1d2e3a4b5c6d", "new_node": "8a1b2c3d4e5f6071"}"#
-        }
-        "export_definitions" => r#"{"include_credentials": false}"#,
-        "import_definitions" => r#"{"definitions": {}, "dry_run": true}"#,
-        "export_messages" => r#"{"kind": "queue", "name": "orders"}"#,
-        "import_messages" => {
-            r#"{"kind": "queue", "name": "orders", "restore_id": "drill", "first_index": 0,
-            "messages": []}"#
-        }
-        "resume_user_work" => r#"{"resource": "queues/orders/schedules/nightly"}"#,
-        "create_api_key" => r#"{"name": "laptop"}"#,
-        "put_queue" => "{}",
-        "update_queue" => r#"{"lease_seconds": 60}"#,
-        "update_queue_tags" | "update_topic_tags" => {
-            r#"{"set": {"team": "billing"}, "remove": ["draft"]}"#
-        }
-        "put_queue_grant" => r#"{"permissions": ["send", "receive"]}"#,
-        "put_pattern_grant" => r#"{"permissions": ["send", "publish"]}"#,
-        "put_reservation" => r#"{"owner": "alice"}"#,
-        "put_topic" => "{}",
-        "update_topic" => r#"{"retention_seconds": 86400}"#,
-        "put_topic_grant" => r#"{"permissions": ["publish", "subscribe"]}"#,
-        "put_subscription" => r#"{"filter": {"routing_key": "sports.#"}}"#,
-        "update_subscription" => r#"{"lease_seconds": 60}"#,
-        "redrive_queue" | "redrive_subscription" | "retry_queue" | "retry_subscription" => {
-            r#"{"max_messages": 100}"#
-        }
-        "search_messages" | "search_subscription_messages" => r#"{"text": "hello"}"#,
-        "move_messages" => r#"{"to": "parked", "max_messages": 100}"#,
-        "start_move_task" => r#"{"max_messages_per_second": 50}"#,
-        "put_queue_schedule" | "put_topic_schedule" => {
-            r#"{"cron": "0 3 * * *", "time_zone": "Europe/Madrid", "message": {"body": "report"}}"#
-        }
-        "update_queue_schedule" | "update_topic_schedule" => r#"{"paused": false}"#,
-        "put_queue_webhook" | "put_subscription_webhook" => {
-            r#"{"url": "https://example.com/hooks/orders"}"#
-        }
-        "test_filters" => {
-            r#"{"routing_key": "sports.football", "filter": {"routing_key": "*.football"}}"#
-        }
-        "reschedule_message" => r#"{"delay_seconds": 60}"#,
-        "send_messages" => r#"{"messages": [{"body": "hello", "attributes": {"source": "web"}}]}"#,
-        "publish_messages" => {
-            r#"{"messages": [{"body": "goal", "routing_key": "sports.football"}]}"#
-        }
-        "send_raw_message" | "publish_raw_message" => r#"{"drink": "tea"}"#,
-        "receive_messages" | "receive_subscription_messages" => {
-            r#"{"max_messages": 1, "wait_seconds": 5, "lease_seconds": 600}"#
-        }
-        "extend_lease" | "extend_subscription_lease" => r#"{"lease_seconds": 600}"#,
-        "force_release_message" | "force_release_subscription_message" => {
-            r#"{"outcome": "failed", "reason": "the consumer crashed"}"#
-        }
-        "release_message" | "release_subscription_message" => r#"{"outcome": "requeue"}"#,
-        "record_queue_heartbeat" | "record_subscription_heartbeat" => {
-            r#"{"receipts": ["AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU"]}"#
-        }
-        "settle_messages" | "settle_subscription_messages" => {
-            r#"{"ack": ["AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU"]}"#
-        }
-        _ => return None,
-    })
-}
-
-/// One of several example request bodies for an operation.
-pub struct Variant {
-    pub name: &'static str,
-    pub summary: &'static str,
-    pub json: &'static str,
-}
-
-/// Returns additional example request bodies for an operation id.
-pub fn request_variants(operation: &str) -> &'static [Variant] {
-    match operation {
-        "send_messages" | "publish_messages" => &[
-            Variant {
-                name: "delay",
-                summary: "Delayed by one minute",
-                json: r#"{"messages": [{"body": "later", "delay_seconds": 60}]}"#,
-            },
-            Variant {
-                name: "key",
-                summary: "Deduplicated by id",
-                json: r#"{"messages": [{"body": "once", "dedup_id": "order-17"}]}"#,
-            },
-            Variant {
-                name: "group",
-                summary: "Ordered within a group",
-                json: r#"{"messages": [{"body": "first", "group_id": "table-4"}]}"#,
-            },
-            Variant {
-                name: "priority",
-                summary: "Delivered ahead of the backlog",
-                json: r#"{"messages": [{"body": "urgent", "priority": 9}]}"#,
-            },
-            Variant {
-                name: "bytes",
-                summary: "Binary body",
-                json: r#"{"messages": [{"body_base64": "AAEC"}]}"#,
-            },
-        ],
-        _ => &[],
-    }
-}
-
 /// Returns the example value of an operation's path parameter.
-pub fn path_parameter(operation: &str, name: &str) -> Option<&'static str> {
-    Some(match (operation, name) {
-        // Grant to all users, because a new node has no other user yet.
-        (
-            "put_queue_grant" | "delete_queue_grant" | "put_topic_grant" | "delete_topic_grant",
-            "username",
-        ) => "*",
-        (_, "username") => "alice",
-        (_, "pattern") => "orders.*",
-        (_, "grantee") => "*",
-        (_, "node") => "5f0c1d2e3a4b5c6d",
-        (_, "queue") => "orders",
-        (_, "topic") => "news",
-        (_, "subscription") => "sports",
-        (_, "receipt") => "AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU",
-        (_, "message_id") => "Xk2abcdefgh",
-        (_, "consumer_id") => "5f0c1d2e3a4b5c6d7e8f9a0b1c2d3e4f",
-        (_, "schedule") => "nightly",
-        (_, "task_id") => "bW92ZV90YXNrX29yZGVycw",
-        (_, "session_id") => "c2Vzc2lvbl9vZl9hbGljZQ",
-        (_, "api_key_id") => "YXBpX2tleV9vZl9hbGljZQ",
+pub fn path_parameter(operation: &Operation, name: &str) -> Option<&'static str> {
+    if let Some((_, example)) = operation.path_examples.iter().find(|(key, _)| *key == name) {
+        return Some(example);
+    }
+
+    Some(match name {
+        "username" => "alice",
+        "pattern" => "orders.*",
+        "grantee" => "*",
+        "node" => "5f0c1d2e3a4b5c6d",
+        "queue" => "orders",
+        "topic" => "news",
+        "subscription" => "sports",
+        "receipt" => "AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU",
+        "message_id" => "Xk2abcdefgh",
+        "consumer_id" => "5f0c1d2e3a4b5c6d7e8f9a0b1c2d3e4f",
+        "schedule" => "nightly",
+        "task_id" => "bW92ZV90YXNrX29yZGVycw",
+        "session_id" => "c2Vzc2lvbl9vZl9hbGljZQ",
+        "api_key_id" => "YXBpX2tleV9vZl9hbGljZQ",
         _ => return None,
     })
 }

@@ -100,7 +100,7 @@ fn enum_constants_are_unique_for_go() {
 
 #[test]
 fn ruby_has_no_scheme_to_prefer_to_its_token() {
-    for operation in OPERATIONS {
+    for operation in OPERATIONS.iter() {
         let definition = &DOCUMENT["paths"][operation.path][operation.method.to_lowercase()];
         let requirements = definition["security"].as_sequence().unwrap();
         let mut schemes = requirements.iter().filter_map(Value::as_mapping).flat_map(Mapping::keys);
@@ -118,7 +118,7 @@ fn php_has_no_pattern_to_match_against_a_body() {
 
 #[test]
 fn every_body_is_declared_as_json() {
-    for operation in OPERATIONS {
+    for operation in OPERATIONS.iter() {
         let definition = &DOCUMENT["paths"][operation.path][operation.method.to_lowercase()];
         let content = definition["requestBody"]["content"].as_mapping();
         let mut types = content.into_iter().flat_map(Mapping::keys);

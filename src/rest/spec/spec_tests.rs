@@ -91,7 +91,7 @@ fn document_uses_only_widely_supported_features() {
 #[test]
 fn every_response_has_a_schema_and_an_example() {
     let document = document();
-    for entry in OPERATIONS {
+    for entry in OPERATIONS.iter() {
         let operation = &document["paths"][entry.path][entry.method.to_lowercase()];
         assert_eq!(operation["operationId"], entry.id);
         let responses = operation["responses"].as_object().unwrap();
@@ -103,15 +103,34 @@ fn every_response_has_a_schema_and_an_example() {
             let reference = response.get("$ref").and_then(Value::as_str);
             let response = reference.map_or(response, |r| document.pointer(&r[1..]).unwrap());
             assert!(response["description"].as_str().is_some_and(|text| !text.is_empty()));
-            if ["202", "204"].contains(&status.as_str()) {
+            if ["202", "204"].contains(&status.as_str()) && response.get("content").is_none() {
                 continue;
             }
             let media = response["content"].as_object().unwrap().values().next().unwrap();
             assert!(media["schema"].is_object(), "{} {status}", entry.id);
-            assert!(media.get("example").or(media.get("examples")).is_some(), "{}", entry.id);
+            let has_example = media.get("example").or(media.get("examples")).is_some();
+            assert!(has_example, "add the response of {} to `examples::response`", entry.id);
         }
         for parameter in operation["parameters"].as_array().into_iter().flatten() {
             assert!(parameter["description"].is_string(), "{} {parameter}", entry.id);
+        }
+    }
+}
+
+#[test]
+fn every_request_body_and_path_parameter_has_an_example() {
+    let document = document();
+    for entry in OPERATIONS.iter() {
+        let operation = &document["paths"][entry.path][entry.method.to_lowercase()];
+
+        // A row cannot declare a body without an example, so it only has to agree with the handler.
+        let takes_body = operation.get("requestBody").is_some();
+        assert_eq!(entry.has_body(), takes_body, "`body` in the row of {} is wrong", entry.id);
+
+        let parameters = operation["parameters"].as_array().into_iter().flatten();
+        for parameter in parameters.filter(|parameter| parameter["in"] == "path") {
+            let name = &parameter["name"];
+            assert!(parameter["example"].is_string(), "add {name} to `examples::path_parameter`");
         }
     }
 }
@@ -173,7 +192,7 @@ fn examples_match_their_schemas() {
 #[test]
 fn request_examples_are_accepted() {
     fn assert_accepted<T: tertulia_dto::validate::Validate>(operation: &str) {
-        let example = examples::request(operation).unwrap();
+        let example = operations::by_id(operation).unwrap().body.example().unwrap();
         decode::<T>(example.as_bytes()).map(drop).unwrap();
     }
     assert_accepted::<users::Registration>("register_user");
