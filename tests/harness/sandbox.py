@@ -90,6 +90,11 @@ class Sandbox:
         assert code == 0, f"{name} exited with {code}:\n{self.log(name)[-8000:]}"
         return self.log(name)
 
+    @staticmethod
+    def kill(process):
+        """Kills a process that `spawn` has started, and all others in its session."""
+        _kill_session(process)
+
     def log(self, name):
         return (self.directory / f"{name}.log").read_text(errors="replace")
 

@@ -214,7 +214,7 @@ FORMATS = {
     ),
     "failover": (
         failover_table,
-        "Longest gap in deliveries when the queue's node fails",
+        "Longest gap in deliveries through the healthy nodes",
         FAULT_LABELS.get,
         ["deliveries", "longest_gap_ms"],
         " ms",

@@ -46,11 +46,11 @@ def _link_dependencies(site_packages, distribution, extra=""):
 class Packages:
     """Copies of the sources in `python` and `typescript`, and the archives built from them."""
 
-    def __init__(self, sandbox, node_modules):
+    def __init__(self, sandbox, node_modules, sources=SOURCES):
         self.sandbox, self.node_modules = sandbox, node_modules
         self.python, self.typescript = sandbox.directory / "sdk/python", sandbox.directory / "sdk/typescript"
         ignored = shutil.ignore_patterns("node_modules", "dist", "*.tgz", "__pycache__", ".*_cache", ".venv")
-        shutil.copytree(SOURCES, sandbox.directory / "sdk", ignore=ignored)
+        shutil.copytree(sources, sandbox.directory / "sdk", ignore=ignored)
         (self.typescript / "node_modules").symlink_to(node_modules)
         self.run("wheel", [*PIP, "wheel", "--no-index", "--no-deps", "--no-build-isolation", "."], self.python)
         self.run("npm-pack", ["npm", "pack"], self.typescript)
