@@ -20,6 +20,8 @@ const FIRST_POLL_SECONDS: i32 = 1;
 const EMPTY_POLL_SECONDS: i32 = 2;
 /// A node that is shutting down ends long polls sooner than this.
 const FULL_POLL_MIN: Duration = Duration::from_secs(1);
+/// How long polls must have found nothing after a rate limit has allowed the next delivery.
+const RATE_LIMIT_MARGIN: Duration = Duration::from_secs(1);
 /// How long a consumer tries to find out what an aborted poll has leased.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -34,11 +36,37 @@ pub(crate) struct Batch {
 #[derive(Deserialize)]
 struct SourceView {
     stats: Counts,
+    config: DeliveryLimits,
+}
+
+impl SourceView {
+    /// Returns whether the source is empty, given that polls have brought nothing for this long.
+    fn is_drained(&self, quiet: Duration) -> bool {
+        let Counts { ready, dead } = self.stats;
+        if ready > 0 || dead == 0 {
+            return ready == 0;
+        }
+
+        // In a dead-letter queue, receivable messages count as dead too, so only a poll can find
+        // them. It does unless the queue is paused, or the rate limit has not allowed a delivery yet.
+        let DeliveryLimits { paused, rate_limit_messages, rate_limit_seconds } = self.config;
+        let interval = Duration::from_secs(rate_limit_seconds).checked_div(rate_limit_messages);
+        !paused && quiet > interval.unwrap_or_default() + RATE_LIMIT_MARGIN
+    }
 }
 
 #[derive(Deserialize)]
 struct Counts {
     ready: i64,
+    dead: i64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DeliveryLimits {
+    paused: bool,
+    rate_limit_messages: u32,
+    rate_limit_seconds: u64,
 }
 
 pub(crate) struct Poller<'a> {
@@ -47,11 +75,13 @@ pub(crate) struct Poller<'a> {
     /// loses no lease.
     key: String,
     is_connected: bool,
+    /// When the last message arrived, or else when the consumer started.
+    received_at: Instant,
 }
 
 impl<'a> Poller<'a> {
     pub(crate) fn new(worker: &'a Worker) -> Self {
-        Self { worker, key: random_key(), is_connected: false }
+        Self { worker, key: random_key(), is_connected: false, received_at: Instant::now() }
     }
 
     /// Waits for up to `count` messages. Returns `None` if a shutdown, a suspect or a delayed
@@ -77,6 +107,9 @@ impl<'a> Poller<'a> {
             self.key = random_key();
             self.is_connected = true;
         }
+        if batch.as_ref().is_some_and(|it| !it.messages.is_empty()) {
+            self.received_at = Instant::now();
+        }
         Ok(batch)
     }
 
@@ -90,7 +123,7 @@ impl<'a> Poller<'a> {
         };
 
         let view = response?.and_then(|it| it.json::<SourceView>().ok());
-        Ok(view.is_some_and(|it| it.stats.ready == 0))
+        Ok(view.is_some_and(|it| it.is_drained(self.received_at.elapsed())))
     }
 
     /// Polls, however long an outage lasts. Returns `None` to let delayed settlements go first.

@@ -221,6 +221,19 @@ def test_until_empty_waits_through_a_pause_and_errors(workers):
     assert workers.start("missing", RECORDING, "--until-empty").wait(TIMEOUT_SECONDS) == 1
 
 
+def test_until_empty_drains_a_dead_letter_queue_that_is_paused_or_at_its_rate_limit(workers):
+    queue = Queue(workers.admin, paused=True, rate_limit_messages=1, rate_limit_seconds=5)
+    bodies = queue.fill_with_dead_letters(3)
+    proxy = workers.proxy()
+    worker = workers.start(queue.name, RECORDING, "--until-empty")
+    eventually("the worker has decided", lambda: len(proxy.exchanges(queue.name)) >= 2 or worker.poll() is not None)
+
+    workers.admin.expect(200, "PATCH", queue.path, {"paused": False})
+    assert worker.wait(TIMEOUT_SECONDS) == 0
+    queue.expect_empty()
+    assert sorted(workers.lines("seen")) == sorted(bodies)
+
+
 def test_liveness_file_is_updated_through_an_outage_and_the_grace_period(workers, sandbox):
     queue, proxy, path = Queue(workers.admin), workers.proxy(), sandbox.directory / "alive"
     queue.fill(1)

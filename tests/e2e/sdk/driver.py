@@ -178,6 +178,19 @@ class Queue:
         eventually("the messages are leased", lease_the_rest)
         self.expect(ready=len(messages), failure_count=messages[0]["failure_count"] + 1)
 
+    def fill_with_dead_letters(self, count):
+        """Makes this the dead-letter queue of a new one, and moves `count` messages here. Returns their bodies."""
+
+        def reject_the_rest():
+            for item in self.admin.expect(200, "POST", f"{source.path}/leases", {"max_messages": count})["messages"]:
+                self.admin.request("POST", f"{source.path}/leases/{item['receipt']}/releases", {"outcome": "poison"})
+            return len(self.messages()) == count
+
+        source = Queue(self.admin, dead_letter_queue=self.name)
+        bodies = source.fill(count)
+        eventually("the messages are dead-lettered", reject_the_rest)
+        return bodies
+
     def force_release(self, message_id):
         """Fails the current delivery. After a 503, the retry may find that the first attempt has succeeded."""
         path = f"{self.path}/messages/{message_id}/releases"

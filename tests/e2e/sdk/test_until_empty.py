@@ -84,6 +84,29 @@ def test_paused_queue_is_not_empty(driver):
     assert client.bodies() == bodies
 
 
+def test_dead_letter_queue_that_is_paused_or_at_its_rate_limit_is_not_empty(drivers):
+    def scenario(driver):
+        queue = driver.queue(paused=True, rate_limit_messages=1, rate_limit_seconds=5)
+        bodies = queue.fill_with_dead_letters(3)
+        client = driver.connect().consume(queue, until_empty=True)
+        expect_to_keep_polling(driver, client)
+
+        driver.admin.expect(200, "PATCH", queue.path, {"paused": False})
+        client.expect_clean_exit()
+        assert sorted(client.bodies()) == sorted(bodies)
+
+    concurrently(scenario, drivers)
+
+
+@for_all_clients
+def test_dead_letters_that_cannot_be_received_are_not_waited_for(driver):
+    queue = driver.queue(max_failures=1, rate_limit_messages=1000, rate_limit_seconds=3600)
+    queue.fill(1, action="raise")
+
+    driver.connect().consume(queue, until_empty=True).expect_clean_exit()
+    assert [item["state"] for item in queue.messages()] == ["dead"]
+
+
 @pytest.mark.parametrize("request_kind", ["poll", "count", "acknowledgment"])
 def test_failing_request_is_not_an_empty_queue(drivers, request_kind):
     def scenario(driver):

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 # How long a shutdown tries to find out what an aborted poll has leased.
 RECOVERY_SECONDS = 10
+# How long polls must have found nothing after a rate limit has allowed the next delivery.
+RATE_LIMIT_MARGIN_SECONDS = 1
 
 # The broker does not say which of these has happened.
 LEASE_ENDED = "the message has been cancelled or released, or its lease has expired"
@@ -73,6 +75,20 @@ class _Poll:
     is_repeated: bool = False
 
 
+def _is_drained(view: Any, quiet_seconds: float) -> bool:
+    """Returns whether a source is empty, given that polls have brought nothing for this long."""
+    stats = view["stats"]
+    config = view["config"]
+    if stats["ready"] or not stats["dead"]:
+        return not stats["ready"]
+
+    # In a dead-letter queue, receivable messages count as dead too, so only a poll can find them.
+    # It does unless the queue is paused, or the rate limit has not allowed a delivery yet.
+    limit = config.get("rate_limit_messages")
+    interval = config["rate_limit_seconds"] / limit if limit else 0
+    return not config.get("paused") and quiet_seconds > interval + RATE_LIMIT_MARGIN_SECONDS
+
+
 class Receiver:
     def __init__(
         self, consumer: Consumer, source: Source, handler: Callable[[Any], object]
@@ -110,6 +126,7 @@ class Receiver:
         self.has_backlog = True
         # Whether `until_empty` has found nothing left to do here.
         self.is_empty = False
+        self._received_at = now()
         # The error that has ended polling for good.
         self.error: Exception | None = None
 
@@ -192,7 +209,7 @@ class Receiver:
             self.consumer.report(error)
             return False
 
-        return bool(response.body["stats"]["ready"] == 0)
+        return _is_drained(response.body, now() - self._received_at)
 
     async def _poll(self, poll: _Poll, wait_seconds: int) -> bool:
         """Retries one poll until it succeeds, and returns whether it got any messages."""
@@ -340,6 +357,7 @@ class Receiver:
         self._end_poll(poll)
         watchdog = self._worker.watchdog
         if held := [(it["receipt"], it["uuid"], it["lease_remaining_ms"] / 1000) for it in entries]:
+            self._received_at = now()
             # A replayed lease is already partly used, so it understates the queue's setting.
             least = self._lease_seconds if is_replay else 1
             self._lease_seconds = max(math.ceil(held[-1][2]), least)

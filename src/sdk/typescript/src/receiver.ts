@@ -27,6 +27,8 @@ const SHORT_POLL_WAIT_SECONDS = 2;
 /** Also limits a batch of acknowledgments, which polls for as many messages as it settles. */
 const POLL_SIZE_MAX = 100;
 const SETTLEMENT_SIZE_MAX = 1_000;
+/** How long polls must have found nothing after a rate limit has allowed the next delivery. */
+const RATE_LIMIT_MARGIN_SECONDS = 1;
 /** A node that is stopping answers polls at once, which must not cause a busy loop. */
 const EMPTY_POLL_INTERVAL_MS = 100;
 /** How long shutdown tries to recover the messages of the poll that it aborted. */
@@ -66,6 +68,24 @@ interface Poll {
   isReserved: boolean;
 }
 
+/** The part of a queue or a subscription that says whether it is empty. */
+interface SourceView {
+  stats?: { ready: number; dead: number };
+  config: { paused?: boolean; rate_limit_messages?: number; rate_limit_seconds: number };
+}
+
+/** Returns whether a source is empty, given that polls have brought nothing for this long. */
+function isDrained({ stats, config }: SourceView, quietSeconds: number): boolean {
+  if (stats?.ready !== 0) return false;
+  if (stats.dead === 0) return true;
+
+  // In a dead-letter queue, receivable messages count as dead too, so only a poll can find them.
+  // It does unless the queue is paused, or the rate limit has not allowed a delivery yet.
+  const limit = config.rate_limit_messages;
+  const interval = limit ? config.rate_limit_seconds / limit : 0;
+  return !config.paused && quietSeconds > interval + RATE_LIMIT_MARGIN_SECONDS;
+}
+
 export class Receiver implements Claimant {
   readonly #context: ConsumerContext;
   readonly #consumer: Consumer;
@@ -90,6 +110,7 @@ export class Receiver implements Claimant {
   #quietAsOf: number | undefined;
   /** The queue's lease duration, as far as the polls have revealed it. */
   #leaseSeconds = 1;
+  #receivedAt = now();
 
   constructor(context: ConsumerContext, consumer: Consumer, source: Source) {
     this.#context = context;
@@ -129,7 +150,7 @@ export class Receiver implements Claimant {
       path: this.#leaseOwner.source.path,
       body: "",
       timeoutMs: ATTEMPT_TIMEOUT_MS,
-      parse: (json) => (json as { stats?: { ready: number } }).stats?.ready === 0,
+      parse: (json) => isDrained(json as SourceView, (now() - this.#receivedAt) / 1000),
     };
 
     const report = (error: TertuliaError) => this.#consumer.report(error);
@@ -431,6 +452,7 @@ export class Receiver implements Claimant {
     this.#hasBacklog = deliveries.length >= poll.size;
 
     for (const delivery of deliveries) {
+      this.#receivedAt = now();
       const seconds = Math.ceil(delivery.lease_remaining_ms / 1000);
       // A repeated poll returns leases that are partly used, and so understates their duration.
       this.#leaseSeconds = Math.max(seconds, isRepeated ? this.#leaseSeconds : 1);
