@@ -69,13 +69,15 @@ def _to_json(value: object) -> object:
 def _model_to_json(value: Any) -> object:
     """Recognizes Pydantic by its attributes, so that the package need not import it.
 
-    Fields get their aliases, because those are what a model accepts when it is parsed again.
+    The model should accept the result when it parses it again. So fields get their aliases, a
+    `Json` field stays text, and computed fields are left out.
     """
     kind = type(value)
     if hasattr(kind, "__pydantic_serializer__"):
+        options = {"mode": "json", "by_alias": True, "round_trip": True}
         if hasattr(kind, "model_dump"):
-            return value.model_dump(mode="json", by_alias=True)
-        return kind.__pydantic_serializer__.to_python(value, mode="json", by_alias=True)
+            return value.model_dump(**options)
+        return kind.__pydantic_serializer__.to_python(value, **options)
 
     if hasattr(kind, "__fields__") and hasattr(kind, "__config__"):  # Pydantic 1.
         return json.loads(value.json(by_alias=True))

@@ -53,6 +53,45 @@ def test_handler_can_parse_the_model_that_was_sent():
     assert Order.model_validate_json(message.body) == order
 
 
+def test_json_field_is_sent_as_the_text_that_the_model_accepts():
+    class Report(pydantic.BaseModel):
+        rows: pydantic.Json[list[int]]
+
+    @pydantic.dataclasses.dataclass
+    class Page:
+        rows: pydantic.Json[list[int]]
+
+    report = Report(rows="[1]")
+    page = Page(rows="[1]")
+
+    assert Report.model_validate_json(Message(report).body) == report
+    assert pydantic.TypeAdapter(Page).validate_json(Message(page).body) == page
+
+
+def test_computed_field_is_left_out():
+    class Bill(pydantic.BaseModel, extra="forbid"):
+        net: int
+
+        @pydantic.computed_field
+        def gross(self) -> int:
+            return 2 * self.net
+
+    assert Bill.model_validate_json(Message(Bill(net=1)).body) == Bill(net=1)
+
+
+def test_serialization_alias_names_the_field_in_the_message():
+    class Seat(pydantic.BaseModel):
+        table_id: int = pydantic.Field(
+            serialization_alias="tableId",
+            validation_alias=pydantic.AliasChoices("table_id", "tableId"),
+        )
+
+    message = Message(Seat(table_id=4))
+
+    assert message.json() == {"tableId": 4}
+    assert Seat.model_validate_json(message.body) == Seat(table_id=4)
+
+
 def test_models_nest_in_containers_and_dataclasses():
     body = {UUID(int=7): [Envelope(LINE), Envelope(Table(seats={1}, tableNumber=4))]}
 
