@@ -80,6 +80,19 @@ def test_batch_with_a_rejected_message_does_not_succeed(driver):
 
 
 @for_all_clients
+def test_error_of_a_batch_does_not_name_a_position_in_an_internal_request(driver):
+    queue, client = driver.queue(), driver.connect()
+
+    for field, invalid in ("group_id", outgoing("toast", group="")), ("priority", outgoing("toast", priority=99)):
+        text = client.error_of("send_batch", queue.name, ["tea", invalid])["text"]
+        assert field in text and "messages[" not in text
+
+    # Here, the position is the caller's own.
+    request = {"messages": [{"body": "tea"}, {"body": "toast", "priority": 99}]}
+    assert "messages[1].priority" in client.error_of("request", "POST", f"{queue.path}/messages", request)["text"]
+
+
+@for_all_clients
 def test_batch_does_not_skip_a_message_of_a_group(driver):
     queue = driver.queue(ordering="group")
 

@@ -22,6 +22,7 @@ from ._errors import (
     Unavailable,
     entry_error,
     outcome_unknown,
+    remove_positions,
 )
 from ._tasks import STALL_SECONDS, cancel_all, now, spawn, wait_all
 from ._transport import ATTEMPT_SECONDS, BACKOFF_MAX_SECONDS, Failover, Request, Response, Transport
@@ -270,6 +271,8 @@ class Batcher:
             if isinstance(error, InvalidRequest) and len(sent) > 1:
                 self._split(batch)
                 return
+
+            remove_positions(error)
             for item in batch:
                 item.record(error)
         else:

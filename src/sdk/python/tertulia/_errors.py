@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import time
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("tertulia")
 
 _MAY_HAVE_TAKEN_EFFECT = "the request may have taken effect, so repeat it only if that is safe: "
+_POSITION = re.compile(r"\bmessages\[\d+\](\.)?")
 
 
 class TertuliaError(Exception):
@@ -190,6 +192,17 @@ def entry_error(entry: dict[str, object], request_id: str | None) -> TertuliaErr
         request_id=request_id,
         retryable=bool(entry.get("retryable", is_transient)),
     )
+
+
+def remove_positions(error: TertuliaError) -> None:
+    """Turns `messages[0].priority` into `priority`. The caller does not know our requests."""
+
+    def shorten(text: str) -> str:
+        return _POSITION.sub(lambda match: "" if match[1] else "message", text)
+
+    error.detail = shorten(error.detail)
+    error.args = (error.detail,)
+    error.fields = {shorten(name): text for name, text in error.fields.items()}
 
 
 def outcome_unknown(cause: TertuliaError, dedup_id: str | None = None) -> OutcomeUnknown:

@@ -11,6 +11,7 @@ import {
   OutcomeUnknown,
   type TertuliaError,
   Unavailable,
+  withoutPositions,
 } from "./errors.js";
 import { Condition, now, sleep, Timer } from "./time.js";
 import {
@@ -366,9 +367,10 @@ function applyResponse(jobs: Job[], sent: Job[], response: Results | Failure): F
     const result = response instanceof Failure ? response : (response[index] as Entry | Failure);
     job.isInFlight = false;
     if (result instanceof Failure) {
+      const { error } = result;
       job.isAmbiguous ||= result.isAmbiguous;
-      job.lastError = result.error;
-      if (result.error.retryable) retryable ??= result;
+      job.lastError = error instanceof InvalidRequest ? withoutPositions(error) : error;
+      if (error.retryable) retryable ??= result;
       else job.fail();
     } else {
       job.succeed(result);

@@ -136,6 +136,15 @@ const STATUS_BY_CODE = new Map(
   }),
 );
 
+/** Turns `messages[0].priority` into `priority`. The caller does not know our requests. */
+export function withoutPositions(error: InvalidRequest): InvalidRequest {
+  const shorten = (text: string) =>
+    text.replace(/\bmessages\[\d+\](\.)?/g, (_, dot) => (dot ? "" : "message"));
+
+  const errors = error.errors.map((it) => ({ ...it, field: shorten(it.field) }));
+  return new InvalidRequest({ ...error, detail: shorten(error.detail), errors });
+}
+
 /** Creates the error of the class that matches the status or code. */
 export function createError(fields: ErrorFields): TertuliaError {
   const status = fields.status ?? STATUS_BY_CODE.get(fields.code);
