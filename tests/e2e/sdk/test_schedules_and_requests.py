@@ -224,6 +224,23 @@ def test_failed_read_is_not_an_unknown_outcome(driver):
 
 
 @for_all_clients
+def test_request_to_a_route_that_is_not_json_is_not_retried(driver):
+    client = driver.connect()
+    assert client.invoke("request", "GET", "/livez")["status"] == "live"
+
+    # A retry would be rejected, which ends it.
+    def serve_once(exchange, forward):
+        is_first = len(driver.proxy.exchanges("metrics")) == 1
+        return forward() if is_first else problem(403, "forbidden", retryable=False)(exchange, forward)
+
+    driver.proxy.inject("metrics", serve_once)
+    error = client.error_of("request", "GET", "/metrics")
+
+    assert (error["type"], error["code"], error["status"]) == ("TertuliaError", "not-json", 200)
+    assert not error["retryable"]
+
+
+@for_all_clients
 def test_request_never_takes_the_token_to_another_host(driver):
     client, stranger = driver.connect(), driver.new_proxy()
     url = stranger.urls[0]

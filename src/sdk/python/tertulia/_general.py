@@ -12,6 +12,8 @@ METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
 # Only the characters that a URL allows. The first slash ends the name of the host.
 PATH = re.compile(r"/(?!/)[\w.~!$&'()*+,;=:@%/?-]*", re.ASCII)
 DOT_SEGMENT = re.compile(r"/(\.|%2e){1,2}(/|$)", re.IGNORECASE)
+# Their responses never end, so every attempt would time out.
+EVENT_STREAM = re.compile(r"/v1/(events|(queues|topics/[^/]+/subscriptions)/[^/]+/stream)")
 # The routes that deduplicate by `Idempotency-Key`. Most others ignore it.
 SEND_ROUTES = ("/messages", "/raw-messages", "/runs")
 # A repetition would lose the secret of a new webhook, or be refused after a change of password.
@@ -33,6 +35,8 @@ def general_request(method: str, path: str, body: object, options: RequestOption
         raise ValueError(f"method must be one of {', '.join(METHODS)}")
 
     route = _check_path(path)
+    if EVENT_STREAM.fullmatch(route):
+        raise ValueError("this route returns an event stream, not JSON; use an HTTP client for it")
     if body is not None and method in ("GET", "DELETE"):
         raise TypeError(f"a {method} request has no body; put its parameters into the path")
 

@@ -295,6 +295,14 @@ def _parse(endpoint: str, request: Request, response: HttpResponse) -> Response:
         is_empty = status in (202, 204) and not response.content
         if is_empty or (is_success and isinstance(body, dict)):
             return Response([], request_id, body or {})
+
+        # Under /v1, such a response comes from a proxy. Elsewhere, it may be what the route serves.
+        if status < 400 and not request.path.startswith("/v1/"):
+            detail = (
+                f"{endpoint} returned HTTP {status} without a JSON object; "
+                "request supports only JSON routes, so use an HTTP client for this one"
+            )
+            raise TertuliaError(detail, code="not-json", status=status, request_id=request_id)
     elif not request.expects:
         if status == 204:
             return Response([], request_id, {})

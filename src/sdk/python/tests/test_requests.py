@@ -68,7 +68,9 @@ def test_change_of_a_user_is_not_repeated():
     assert general_request("PUT", "/v1/users/ana/grants/orders/ben", {}, {}).is_repeatable
 
 
-@pytest.mark.parametrize("path", ["/v1/queues/a..b", "/v1/queues?prefix=../", "/v1/grants/a%2A"])
+@pytest.mark.parametrize(
+    "path", ["/v1/queues/a..b", "/v1/queues?prefix=../", "/v1/grants/a%2A", "/v1/queues/stream"]
+)
 def test_valid_path_is_unchanged(path):
     assert general_request("GET", path, None, {}).path == path
 
@@ -78,6 +80,14 @@ def test_valid_path_is_unchanged(path):
 )
 def test_path_that_could_lead_elsewhere_is_rejected(path):
     with pytest.raises(ValueError, match="path must"):
+        general_request("GET", path, None, {})
+
+
+@pytest.mark.parametrize(
+    "path", ["/v1/events?a=b", "/v1/queues/a/stream", "/v1/topics/a/subscriptions/b/stream"]
+)
+def test_event_stream_is_rejected(path):
+    with pytest.raises(ValueError, match="not JSON"):
         general_request("GET", path, None, {})
 
 

@@ -8,6 +8,8 @@ const METHODS = ["GET", "POST", "PUT", "PATCH", "DELETE"] as const;
 /** Only the characters that a URL allows. The first slash ends the name of the host. */
 const PATH = /^\/(?!\/)[\w.~!$&'()*+,;=:@%/?-]*$/;
 const DOT_SEGMENT = /\/(\.|%2e){1,2}(\/|$)/i;
+/** Their responses never end, so every attempt would time out. */
+const EVENT_STREAM = /^\/v1\/(events|(queues|topics\/[^/]+\/subscriptions)\/[^/]+\/stream)$/;
 /** The routes that deduplicate by `Idempotency-Key`. Most others ignore it. */
 const SEND_ROUTE = /\/(messages|raw-messages|runs)$/;
 /** A repetition would lose the secret of a new webhook, or be refused after a change of password. */
@@ -53,6 +55,10 @@ export function generalRequest(
   if (!method) throw new TypeError(`method must be one of ${METHODS.join(", ")}`);
 
   const route = checkPath(path);
+  if (EVENT_STREAM.test(route)) {
+    throw new TypeError("this route returns an event stream, not JSON; use an HTTP client for it");
+  }
+
   const hasBody = body !== undefined && body !== null;
   if (hasBody && (method === "GET" || method === "DELETE")) {
     throw new TypeError(`a ${method} request has no body; put its parameters into the path`);

@@ -309,6 +309,15 @@ function parseResponse<T>(
   } catch {
     // The parser's message could quote a receipt or a message body.
   }
+
+  // Under /v1, such a response comes from a proxy. Elsewhere, it may be what the route serves.
+  if (status < 400 && !request.path.startsWith("/v1/")) {
+    const detail =
+      `${endpoint} returned status ${status} without a JSON object; ` +
+      "request supports only JSON routes, so use an HTTP client for this one";
+    return new Failure(createError({ code: "not-json", detail, status }), false);
+  }
+
   const isAmbiguous = ok || status >= 500;
   const error = createError({
     code: UNEXPECTED,

@@ -68,6 +68,15 @@ test("a path that could lead elsewhere is rejected", () => {
   }
 });
 
+test("an event stream is rejected", () => {
+  const paths = ["/v1/events?a=b", "/v1/queues/a/stream", "/v1/topics/a/subscriptions/b/stream"];
+  for (const path of paths) {
+    assert.throws(() => generalRequest("GET", path, undefined, {}), /not JSON/);
+  }
+
+  assert.ok(generalRequest("GET", "/v1/queues/stream", undefined, {}));
+});
+
 test("an invalid argument is named", () => {
   const cases = [
     ["TRACE", undefined, {}, /method must/],
