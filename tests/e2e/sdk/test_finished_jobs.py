@@ -263,6 +263,24 @@ def test_shutdown_keeps_its_deadline_while_acknowledgments_fail(driver):
 
 
 @for_all_clients
+def test_lost_lease_is_not_handed_back(driver):
+    """A worker that is cut off would keep trying, which would hold up its shutdown."""
+    queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS)
+    queue.fill(1)
+    client = driver.connect(timeout=CALL_TIMEOUT_SECONDS).consume(queue, "wait", grace=1)
+    client.wait_for("handling")
+
+    driver.proxy.inject("leases", overloaded)
+    driver.proxy.inject("settlements", overloaded)
+    client.wait_for("cancelled")
+    client.stop()
+
+    extensions = [item for it in driver.proxy.exchanges("settlements") for item in it.request.get("extend", [])]
+    assert {item["lease_seconds"] for item in extensions} == {SHORT_LEASE_SECONDS}
+    assert len(client.errors("LeaseLost")) == 1
+
+
+@for_all_clients
 def test_cancelled_job_is_not_said_to_come_back(driver):
     queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS)
     queue.fill(1)

@@ -418,6 +418,8 @@ class Receiver:
         started = now()
         try:
             if lease.is_handed_back:
+                if lease.is_lost:  # Unlike a late result, this has nothing to tell the broker.
+                    return
                 await self._worker.watchdog.stop_extending(lease.receipt)
             while not await self._try_to_settle(lease, verdict):
                 pass
