@@ -2,6 +2,7 @@
 
 import json
 import os
+import pwd
 import re
 import shutil
 import signal
@@ -94,9 +95,9 @@ class Shop:
     def create_queue(self, **config):
         self.queue = Queue(self._admin, "orders", ordering="group", **{"dedup_window_seconds": 3600} | config)
 
-    def start(self, name, *arguments):
+    def start(self, name, *arguments, **env):
         command = self._application.command(self._application.directory / f"{name}{self._suffix}")
-        return self._sandbox.spawn(name, [*command, *arguments], self._env)
+        return self._sandbox.spawn(name, [*command, *arguments], self._env | env)
 
     def place_orders(self, numbers, item="tea"):
         """Writes only the messages, all for one customer."""
@@ -155,6 +156,18 @@ def test_only_a_committed_order_is_shipped(shop):
     shop.wait_until_relayed()
 
     assert shop.ship_everything() == shop.column("select id from orders") == [2]
+
+
+def test_url_without_a_user_means_the_user_of_the_process(shop):
+    shop.create_queue()
+    user = pwd.getpwuid(os.geteuid()).pw_name
+    if user not in shop.column("select rolname from pg_roles"):
+        shop.db.execute(f'create role "{user}" superuser login')
+
+    checkout = shop.start("checkout", "ana", "coffee", DATABASE_URL=shop.url.replace("shop@", ""), USER="")
+
+    assert checkout.wait(TIMEOUT_SECONDS) == 0
+    assert shop.column("select id from orders") == [1]
 
 
 def test_transaction_that_commits_after_a_later_one_is_not_skipped(shop):

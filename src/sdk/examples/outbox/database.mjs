@@ -1,4 +1,12 @@
+import { userInfo } from "node:os";
 import pg from "pg";
+
+// If the URL names no user, libpq asks the operating system, but pg only reads $USER.
+try {
+  pg.defaults.user ||= userInfo().username;
+} catch {
+  // A container's user may have no name. The URL or PGUSER must then provide one.
+}
 
 const pool = new pg.Pool({
   connectionString: process.env.DATABASE_URL,
