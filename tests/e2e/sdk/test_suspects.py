@@ -69,6 +69,26 @@ def test_postponed_job_is_no_longer_a_suspect(driver):
 
 
 @for_all_clients
+def test_predecessor_of_a_suspect_is_not_named_in_the_log(driver):
+    async def mark(exchange, forward):
+        await forward()
+        for item in exchange.messages:
+            item["suspect"] = item["body"] == bodies[1]
+
+    queue = driver.queue(ordering="group")
+    bodies = queue.fill(2, group="table-4")
+    driver.proxy.inject("leases", mark)
+
+    # Only a batch handler receives several messages of a group at once.
+    client = driver.connect().consume_batch(queue, size=2, max_wait=0.1)
+    queue.expect_empty()
+    client.stop()
+
+    [suspect] = [event["uuid"] for event in client.events["handling"] if event["suspect"]]
+    assert [suspect in line for line in isolation_log(driver, client)] == [True]
+
+
+@for_all_clients
 def test_worker_without_suspects_uses_long_polls_for_every_queue(driver):
     def waits():
         return [

@@ -155,7 +155,9 @@ export class Scheduler extends Condition {
 
   #isolateNextSuspect(): void {
     for (const consumer of this.consumers) this.suspect ??= consumer.findSuspect();
-    if (!this.suspect) return;
+
+    // The messages that precede a suspect in its ordered group run alone too, but are not to blame.
+    if (!this.suspect?.message.suspect) return;
 
     const { message, source } = this.suspect;
     console.warn(
