@@ -179,6 +179,62 @@ def test_ordered_groups_complete_in_order_although_messages_fail(driver):
     assert sum(event["failure_count"] for event in client.events["handling"]) == len(groups)
 
 
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_backlog_of_an_ordered_group_fills_the_batches_after_an_incomplete_one(drivers, concurrency):
+    def scenario(driver):
+        queue = driver.queue(ordering="group")
+        bodies = fill(queue, "wait", group="table-4")
+        client = driver.connect().consume_batch(queue, size=5, max_wait=0.1, concurrency=concurrency)
+        client.wait_for("batch")
+
+        bodies += queue.fill(15, group="table-4")
+        queue.expect(leased=1, ready=15)
+        client.command("finish")
+        queue.expect_empty()
+        client.stop()
+
+        assert [len(batch) for batch in client.batches()] == [1, 5, 5, 5]
+        assert client.bodies() == bodies
+
+    concurrently(scenario, drivers)
+
+
+@for_all_clients
+def test_long_poll_that_waits_for_an_ordered_group_gets_a_full_batch(driver):
+    """The first message is rejected, so no acknowledgment competes with the long poll for the group."""
+    queue = driver.queue(ordering="group")
+    fill(queue, "reject", group="table-4")
+    driver.proxy.inject("leases", until_served)
+    client = driver.connect().pause_clock().consume_batch(queue, size=5, max_wait=5)
+    eventually(
+        "the client polls for the rest of the batch",
+        lambda: driver.proxy.deliveries() and not driver.proxy.exchanges("leases")[-1].messages,
+    )
+
+    queue.fill(5, group="table-4")
+    queue.expect(leased=1, ready=5)
+    client.advance_clock(5)
+    eventually("the backlog is received", lambda: len(driver.proxy.deliveries()) > 1)
+    assert [len(poll.messages) for poll in driver.proxy.exchanges("leases") if poll.messages] == [1, 5]
+
+
+@for_all_clients
+def test_slots_of_an_incomplete_batch_are_refilled_only_once(driver):
+    queue = driver.queue()
+    fill(queue, "wait")
+    client = driver.connect().consume_batch(queue, size=5, max_wait=0)
+    client.wait_for("batch")
+
+    queue.fill(15)
+    queue.expect(leased=1, ready=15)
+    client.command("finish")
+    queue.expect_empty()
+    client.stop()
+
+    assert [len(batch) for batch in client.batches()] == [1, 5, 5, 5]
+    assert len(driver.proxy.deliveries()) == 16
+
+
 @for_all_clients
 def test_suspect_runs_in_a_batch_of_one(driver):
     queue = driver.queue(backoff_min_seconds=0)
@@ -226,6 +282,18 @@ def test_several_queues_take_turns_with_full_batches(driver):
     assert all(set(event["bodies"]) <= set(bodies[event["handler"]]) for event in client.events["batch"])
     assert {event["handler"] for event in events[:20]} == bodies.keys()
     assert len(client.batches()) <= 12
+
+
+@for_all_clients
+def test_incomplete_batch_of_one_queue_does_not_split_those_of_the_others(driver):
+    queues = {driver.queue(): count for count in (40, 3, 40)}
+    for queue, count in queues.items():
+        queue.fill(count)
+
+    client = driver.connect().consume_batch(set(queues), size=10, max_wait=FOREVER)
+    client.wait_for("batch", 9)
+    client.stop()
+    assert sorted(map(len, client.batches())) == [3] + [10] * 8
 
 
 @for_all_clients

@@ -279,14 +279,6 @@ class Consumer:
         running = sum(len(job.leases) for job in self._jobs)
         return self.options.capacity - running - len(self.waiting)
 
-    def unfilled_slots(self, receiver: Receiver) -> int:
-        """Returns the slots that a source's running batches do not fill. Nothing can use them."""
-        if (size := self.options.batch_size) == 1:
-            return 0
-
-        batches = (job.leases for job in self._jobs if job.leases[0].receiver is receiver)
-        return sum(size - len(batch) for batch in batches)
-
     def is_idle(self) -> bool:
         return not any(receiver.leases for receiver in self.receivers)
 
@@ -380,6 +372,7 @@ class Consumer:
         self.waiting = deque(lease for lease in self.waiting if not lease.is_closed)
 
     def _start(self, leases: list[Lease], blocked_seconds: float) -> None:
+        leases[0].unfilled_slots = self.options.batch_size - len(leases)
         for lease in leases:
             self.waiting.remove(lease)
             lease.is_started = True

@@ -53,18 +53,28 @@ class Poller:
             self._start_polls()
             await self._changed.wait()
 
-    def slots_to_refill(self, receiver: Receiver, acknowledged: int) -> int:
-        """Returns how many messages a source may ask for with this many acknowledgments."""
+    def slots_to_refill(self, receiver: Receiver, acknowledged: int, unfilled: int) -> int:
+        """Returns how many messages a source may ask for with this many acknowledgments.
+
+        They also free the `unfilled` slots of their batches, unless a long poll has taken those.
+        """
+        available = acknowledged
+        if unfilled:
+            available += min(max(self._free_slots() + unfilled, 0), unfilled)
+
         others = [other for other in self._contenders() if other is not receiver]
         if not others:
-            return acknowledged
+            return available
 
         *loads, own = self._loads([*others, receiver])
-        loads.append(own._replace(slots=own.slots - acknowledged))
-        return share_out(acknowledged, loads, self._options.batch_size)[-1]
+        loads.append(own._replace(slots=own.slots - acknowledged - unfilled))
+        return share_out(available, loads, self._options.batch_size)[-1]
+
+    def _free_slots(self) -> int:
+        return self._options.capacity - sum(receiver.slots() for receiver in self._receivers)
 
     def _start_polls(self) -> None:
-        free = self._options.capacity - sum(receiver.slots() for receiver in self._receivers)
+        free = self._free_slots()
         if free <= 0:
             return
 
@@ -80,7 +90,8 @@ class Poller:
             wait_seconds = UNTIL_EMPTY_POLL_SECONDS
         for receiver in self._receivers:
             if receiver.can_poll():
-                receiver.start_poll(max(free // len(self._receivers), 1), wait_seconds)
+                size = max(free // len(self._receivers), receiver.long_poll_size_min())
+                receiver.start_poll(size, wait_seconds)
 
     def _contenders(self) -> list[Receiver]:
         """Returns the sources that may have a backlog, the least recently polled first."""

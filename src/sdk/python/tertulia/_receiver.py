@@ -1,7 +1,7 @@
 """Polls one queue or subscription for messages, and settles their leases.
 
 Each batch of acknowledgments is sent in a poll that does not wait, and that asks for messages to
-replace them. The `Poller` starts the polls for any capacity that is left.
+fill the slots that they free. The `Poller` starts the polls for any capacity that is left.
 """
 
 from __future__ import annotations
@@ -47,6 +47,9 @@ class Lease:
     is_closed: bool = False
     # Whether the watchdog must leave the lease alone, or its expiry would count a failure again.
     is_handed_back: bool = False
+    # The first lease of an incomplete batch also holds the batch's other slots until it is settled.
+    # Its acknowledgment can then ask for a full batch, which no later poll of an ordered group can.
+    unfilled_slots: int = 0
 
     @property
     def ordered_group(self) -> str | None:
@@ -73,6 +76,11 @@ class _Poll:
     blocked_seconds: float = 0
     # Whether the watchdog has made an attempt since then.
     is_repeated: bool = False
+
+    def refills(self) -> int:
+        """Returns how many messages it may still bring for acknowledgments that have ended."""
+        ended = sum(ack.done() for ack in self.acks)
+        return self.size if 0 < ended == len(self.acks) else min(ended, self.size)
 
 
 def _is_drained(view: Any, quiet_seconds: float) -> bool:
@@ -154,17 +162,29 @@ class Receiver:
 
     def slots(self) -> int:
         """Returns how much of the consumer's capacity this source takes up."""
-        unfilled = self.consumer.unfilled_slots(self)
         if self._settler.are_acks_failing():
             # This source is not polled meanwhile, so its finished jobs need not block the others.
-            return sum(not lease.is_closed for lease in self.leases.values()) + unfilled
+            return sum(1 + it.unfilled_slots for it in self.leases.values() if not it.is_closed)
 
-        # If an acknowledgment ends before its poll does, the poll may still bring a message for it.
-        refills = sum(
-            min(sum(ack.done() for ack in poll.acks), poll.size)
-            for poll in self.open_polls.values()
-        )
+        unfilled = sum(lease.unfilled_slots for lease in self._incomplete_batches())
+        refills = sum(poll.refills() for poll in self.open_polls.values())
         return len(self.leases) + unfilled + refills + self.reserved_slots
+
+    def _incomplete_batches(self) -> list[Lease]:
+        """Returns the first lease of each incomplete batch that runs or is being settled."""
+        if self.consumer.options.batch_size == 1:
+            return []
+        return [lease for lease in self.leases.values() if lease.unfilled_slots]
+
+    def long_poll_size_min(self) -> int:
+        """Returns a whole batch if the leases are all of one ordered group, and otherwise one.
+
+        The poll may outlast them and get the group's next messages, to which no other can add.
+        """
+        groups = (lease.ordered_group for lease in self.leases.values())
+        first = next(groups, None)
+        is_one_group = first is not None and all(group == first for group in groups)
+        return self.consumer.options.batch_size if is_one_group else 1
 
     def can_poll(self) -> bool:
         return not (self._is_polling or self._is_paused() or self._are_acks_overdue())
@@ -292,10 +312,16 @@ class Receiver:
         """Returns the results of `settlements`, or None if it must be sent by itself."""
         if self._is_paused() or self._are_acks_overdue():
             return None
-        if not (size := self.consumer.poller.slots_to_refill(self, len(acks))):
+
+        unfilled = sum(
+            lease.unfilled_slots
+            for lease in self._incomplete_batches()
+            if self._settler.is_ack_among(lease.receipt, acks)
+        )
+        if not (size := self.consumer.poller.slots_to_refill(self, len(acks), unfilled)):
             return None
 
-        poll = _Poll(size, tuple(ack.result for ack in acks))
+        poll = _Poll(min(size, POLL_MESSAGES_MAX), tuple(ack.result for ack in acks))
         try:
             response = await attempt(self._poll_request(poll, 0, settlements))
         except TertuliaError as error:

@@ -12,7 +12,7 @@ from ._values import encode
 from ._verdicts import Verdict
 
 BATCH_ITEMS_MAX = 1000
-# Also limits a batch of acknowledgments, which polls for as many messages as it settles.
+# Also limits a batch of acknowledgments, which polls for the slots that it frees.
 POLL_MESSAGES_MAX = 100
 # After an outage, another worker may receive a finished job until it has been settled.
 BACKOFF_MAX_SECONDS = 2
@@ -32,6 +32,9 @@ class Settler:
 
     def are_acks_failing(self) -> bool:
         return any(item.last_error for item in self._unsent_acks.values())
+
+    def is_ack_among(self, receipt: str, acks: list[Item]) -> bool:
+        return self._unsent_acks.get(receipt) in acks
 
     async def settle(self, receipt: str, verdict: Verdict) -> None:
         """Retries for the client's timeout."""

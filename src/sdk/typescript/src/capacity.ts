@@ -43,6 +43,7 @@ export class Capacity {
   /**
    * Returns how many slots `claimant` may fill, if it gives up `freed` of its own in the same request.
    * Each free slot goes to the waiting claimant that has the fewest, or else has waited longest.
+   * Only whole batches count, and an incomplete one is filled first, or it would split the next.
    */
   shareOf(claimant: Claimant, freed = 0): number {
     let free = this.#freeSlots + freed;
@@ -55,13 +56,20 @@ export class Capacity {
     const slots = rivals.map((rival) => rival.usedSlots - (rival === claimant ? freed : 0));
     let share = 0;
     while (free > 0) {
-      const fewest = Math.min(...slots);
-      const index = slots.indexOf(fewest);
-      const count = Math.min(free, this.batchSize - (fewest % this.batchSize));
-      slots[index] = fewest + count;
+      const ranks = slots.map((used) => this.#rank(used));
+      const index = ranks.indexOf(Math.min(...ranks));
+      const used = slots[index] as number;
+      const count = Math.min(free, this.batchSize - (used % this.batchSize));
+      slots[index] = used + count;
       free -= count;
       if (index === ownIndex) share += count;
     }
     return share;
+  }
+
+  /** Orders claimants by their whole batches. One that also has an incomplete batch wins a tie. */
+  #rank(usedSlots: number): number {
+    const isIncomplete = usedSlots % this.batchSize > 0;
+    return 2 * Math.floor(usedSlots / this.batchSize) - (isIncomplete ? 1 : 0);
   }
 }

@@ -351,15 +351,6 @@ export class Consumer {
     }
   }
 
-  /** The slots that the running batches of `source` do not fill. No other message could use them. */
-  unfilledSlots(source: Source): number {
-    const size = this.capacity.batchSize;
-    if (size === 1) return 0;
-
-    const own = [...this.#runs].filter(({ batch }) => batch[0].source === source);
-    return own.reduce((sum, { batch }) => sum + size - batch.length, 0);
-  }
-
   /** Reacts to the loss of a lease. A running handler keeps its time limit. */
   discard(lease: Lease): void {
     if (!this.#running.has(lease)) this.#settle(lease, HAND_BACK);
@@ -466,6 +457,7 @@ export class Consumer {
 
   #register(run: Run): void {
     this.#runs.add(run);
+    run.batch[0].unfilledSlots = this.capacity.batchSize - run.batch.length;
     for (const lease of run.batch) {
       this.#prefetched.delete(lease);
       this.#running.set(lease, run);

@@ -56,6 +56,11 @@ export class Lease {
   readonly receivedAt = now();
   /** Whether the handler had called `fail` before it was cancelled, and so for another reason. */
   failedBeforeCancellation = false;
+  /**
+   * The first lease of an incomplete batch also holds the batch's other slots until it is settled.
+   * Its acknowledgment can then ask for a full batch, which no later poll of an ordered group can.
+   */
+  unfilledSlots = 0;
   readonly #owner: LeaseOwner;
   readonly #seconds: number;
   readonly #cancellation = new AbortController();
@@ -109,6 +114,10 @@ export class Lease {
 
   get #remainingMs(): number {
     return this.#owner.watch.remainingMs(this.receipt);
+  }
+
+  isSettledBy(jobs: Job[]): boolean {
+    return this.#settlement !== undefined && jobs.includes(this.#settlement);
   }
 
   /** Tells the watchdog that the handler is about to start. */

@@ -1,8 +1,8 @@
 /**
  * The receive loop of one queue or subscription.
  *
- * Each batch of acknowledgments is sent in a poll that does not wait, and that asks for as many
- * messages as it acknowledges. A long poll fills the capacity that these polls leave free.
+ * Each batch of acknowledgments is sent in a poll that does not wait, and that asks for messages
+ * to fill the slots that it frees. A long poll fills the capacity that these polls leave free.
  *
  * If several sources share the capacity, one with a backlog reserves its slots and polls without
  * waiting. A long poll reserves nothing, because an idle source would block a busy one. If it
@@ -24,7 +24,7 @@ import { Watch } from "./watchdog.js";
 const POLL_WAIT_SECONDS = 20;
 /** A suspect has to wait for all open polls, and so does `untilEmpty` for an empty one. */
 const SHORT_POLL_WAIT_SECONDS = 2;
-/** Also limits a batch of acknowledgments, which polls for as many messages as it settles. */
+/** Also limits a batch of acknowledgments, which polls for the slots that it frees. */
 const POLL_SIZE_MAX = 100;
 const SETTLEMENT_SIZE_MAX = 1_000;
 /** How long polls must have found nothing after a rate limit has allowed the next delivery. */
@@ -64,6 +64,8 @@ interface Poll {
   size: number;
   /** The acknowledgments that its first attempt carries. */
   acks: Job[];
+  /** The slots of incomplete batches that those acknowledgments free besides their own. */
+  unfilledSlots: number;
   /** Whether the other sources leave room for its messages. */
   isReserved: boolean;
 }
@@ -205,20 +207,31 @@ export class Receiver implements Claimant {
   }
 
   get usedSlots(): number {
-    const { leases, source } = this.#leaseOwner;
-    const unfilled = this.#consumer.unfilledSlots(source);
-    // This source is not polled meanwhile, so its finished jobs need not block the others.
-    if (this.#ackFailure) return [...leases].filter((lease) => !lease.isClosed).length + unfilled;
+    const { leases } = this.#leaseOwner;
+    if (this.#ackFailure) {
+      // This source is not polled meanwhile, so its finished jobs need not block the others.
+      const open = [...leases].filter((lease) => !lease.isClosed);
+      return open.length + this.#unfilledSlots((lease) => !lease.isClosed);
+    }
 
-    let used = leases.size + unfilled;
-    for (const { isReserved, size, acks } of this.#openPolls) {
+    let used = leases.size + this.#unfilledSlots();
+    for (const { isReserved, size, acks, unfilledSlots } of this.#openPolls) {
       // The messages of a poll first replace those that it acknowledges, which are still counted.
-      if (isReserved) used += Math.max(size - acks.filter((ack) => !ack.isDone).length, 0);
+      const pending = acks.filter((ack) => !ack.isDone).length;
+      if (isReserved) used += Math.max(size - (pending > 0 ? pending + unfilledSlots : 0), 0);
     }
     return used;
   }
 
-  /** How many messages the next poll may ask for, if it acknowledges `freed` messages. */
+  /** The slots of incomplete batches that are held by the leases that meet `condition`. */
+  #unfilledSlots(condition: (lease: Lease) => boolean = () => true): number {
+    if (this.#consumer.capacity.batchSize === 1) return 0;
+
+    const holders = [...this.#leaseOwner.leases].filter((lease) => lease.unfilledSlots > 0);
+    return holders.filter(condition).reduce((sum, lease) => sum + lease.unfilledSlots, 0);
+  }
+
+  /** How many messages the next poll may ask for, if its acknowledgments free `freed` slots. */
   #share(freed = 0): number {
     if (this.#isStopping || this.#isPaused) return 0;
     return Math.min(this.#consumer.capacity.shareOf(this, freed), POLL_SIZE_MAX);
@@ -241,10 +254,10 @@ export class Receiver implements Claimant {
   async #receive(share: number): Promise<void> {
     const { activity, capacity, stopping } = this.#consumer;
     const isReserved = capacity.isShared && this.#hasBacklog;
-    const size = isReserved ? share : Math.min(share, capacity.longPollSize);
+    const size = isReserved ? share : this.#longPollSize(share);
     const startedAt = now();
 
-    const poll = { key: randomUUID(), size, acks: [], isReserved };
+    const poll = { key: randomUUID(), size, acks: [], unfilledSlots: 0, isReserved };
     const result = await this.#poll(poll, isReserved ? 0 : this.#waitSeconds);
     if (result instanceof Failure) {
       if (!this.#isStopping) throw result.error;
@@ -254,6 +267,20 @@ export class Receiver implements Claimant {
       this.#context.scheduler.notify();
       await sleep(startedAt + EMPTY_POLL_INTERVAL_MS - now(), stopping);
     }
+  }
+
+  /**
+   * Asks for at least a whole batch if the leases are all of one ordered group. The poll may outlast
+   * them and get the group's next messages, to which no other can add.
+   */
+  #longPollSize(share: number): number {
+    const { batchSize, longPollSize } = this.#consumer.capacity;
+    const size = Math.min(share, longPollSize);
+    if (size >= batchSize) return size;
+
+    const groups = new Set([...this.#leaseOwner.leases].map((lease) => lease.orderedGroup));
+    const isOneGroup = groups.size === 1 && !groups.has(undefined);
+    return isOneGroup ? Math.min(batchSize, POLL_SIZE_MAX) : size;
   }
 
   get #waitSeconds(): number {
@@ -338,10 +365,13 @@ export class Receiver implements Claimant {
   ): Promise<Results | Failure> {
     const startedAt = now();
     const isRetry = acks[0]?.lastError !== undefined;
-    const size = isRetry ? 0 : Math.min(this.#share(acks.length), acks.length);
+    const unfilledSlots = this.#unfilledSlots((lease) => lease.isSettledBy(acks));
+    const freed = acks.length + unfilledSlots;
+    const size = isRetry ? 0 : Math.min(this.#share(freed), freed);
+
     const results = await (size > 0
       ? this.#pollWithAcks(
-          { key: randomUUID(), size, acks, isReserved: true },
+          { key: randomUUID(), size, acks, unfilledSlots, isReserved: true },
           settlements,
           attempt,
         )

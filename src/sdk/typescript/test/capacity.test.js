@@ -50,3 +50,7 @@ test("slots are given out in whole batches", () => {
   assert.deepEqual(share(10, [0, 0], 10).shares(), [10, 0]);
   assert.deepEqual(share(30, [4, 0], 10).shares(), [16, 10]);
 });
+
+test("an incomplete batch is filled before another one is begun", () => {
+  assert.deepEqual(share(10, [0, 7], 10).shares(), [0, 3]);
+});
