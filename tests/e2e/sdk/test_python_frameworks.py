@@ -18,7 +18,7 @@ from harness import ROOT, run_concurrently
 from .driver import SHORT_LEASE_SECONDS, TIMEOUT_SECONDS, Queue, administrator, environment, eventually
 from .packages import SOURCES, Installation
 
-FRAMEWORKS = ["django-tasks", "fastapi", "gevent", "gunicorn", "opentelemetry-sdk", "pytest", "uvicorn"]
+FRAMEWORKS = ["django-tasks", "fastapi", "gevent", "gunicorn", "httpx", "opentelemetry-sdk", "pytest", "uvicorn"]
 PYTHON_BLOCK = re.compile(r"^```python\n(.*?)^```$", re.S | re.M)
 GEVENT = "from gevent import monkey; monkey.patch_all()\n"
 CONNECT = "import tertulia; client = tertulia.connect()\n"
