@@ -358,6 +358,7 @@ async def until_delivered(exchange, forward):
 
 
 @for_all_clients
+@pytest.mark.gate
 def test_busy_consumer_acknowledges_and_receives_in_one_request(driver):
     """The response to the second acknowledgment is dropped. The clock is paused, so no other request is retried."""
 

@@ -432,14 +432,30 @@ export class Receiver implements Claimant {
     this.#open(poll);
     this.#ackPollCount++;
     const response = await attempt({ ...request, parse });
-    if (!(response instanceof Failure)) this.#accept(poll, response.deliveries, false);
-    else if (response.isAmbiguous) void this.#recover(poll);
-    else this.#openPolls.delete(poll);
+    if (!(response instanceof Failure)) {
+      this.#freeSlots(
+        poll.acks.filter((_, index) => !(response.results[index] instanceof Failure)),
+      );
+      this.#accept(poll, response.deliveries, false);
+    } else if (response.isAmbiguous) {
+      void this.#recover(poll);
+    } else {
+      this.#openPolls.delete(poll);
+    }
     this.#ackPollCount--;
     this.#context.scheduler.notify();
 
     if (!(response instanceof Failure)) return response.results;
     return response.error.retryable ? response : attempt(settlements);
+  }
+
+  /**
+   * Forgets acknowledged leases before their successors start. A handler that returns at once would
+   * otherwise find its slot still taken, and acknowledge without asking for the next message.
+   */
+  #freeSlots(acks: Job[]): void {
+    const { leases } = this.#leaseOwner;
+    for (const lease of leases) if (lease.isSettledBy(acks)) leases.delete(lease);
   }
 
   /** Gets the messages of a poll whose response was lost, once there is room for them. */
