@@ -63,7 +63,8 @@ function javaScriptSnippet({ name, queue, can }) {
     'import { connect } from "tertulia";',
     `const client = await connect({ endpoints: "${location.origin}"${usesTls ? "" : ", allowHttp: true"} });`,
     can("send") && `await client.send("${name}", { hello: "world" });`,
-    can("receive") && `await client.consume(${from}, (message) => {\n  console.log(message.text());\n}, { standalone: true });`,
+    can("receive") &&
+      `await client.consume(${from}, (message) => {\n  console.log(message.text());\n}, { standalone: true });`,
   ]);
 }
 
