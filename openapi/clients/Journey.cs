@@ -42,7 +42,7 @@ await three.Ack_messageAsync("orders", message.Receipt);
 // Publish through the first node and receive through the third.
 await three.Put_topicAsync("news", null, null);
 var sports = new SubscriptionConfig { Filter = new SubscriptionFilter { Routing_key = "sports.#" } };
-await one.Put_subscriptionAsync("news", "sports", sports);
+await one.Put_subscriptionAsync("news", "sports", null, sports);
 var news = new SendRequest { Messages = [new OutgoingMessage { Body = "goal", Routing_key = "sports.football" }] };
 var published = await one.Publish_messagesAsync("news", null, null, null, news);
 Check(published.Results.Single().Matched_subscriptions == 1, published);

@@ -115,7 +115,7 @@ public class Journey {
     new TopicsApi(three).putTopic("news", null, null);
     var filter = new SubscriptionFilter().routingKey("sports.#");
     var subscriptions = new SubscriptionsApi(three);
-    subscriptions.putSubscription("news", "sports", new SubscriptionConfig().filter(filter));
+    subscriptions.putSubscription("news", "sports", null, new SubscriptionConfig().filter(filter));
     var goal = new OutgoingMessage().body("goal").routingKey("sports.football");
     var news = new SendRequest().addMessagesItem(goal);
     var published = new TopicsApi(one).publishMessages("news", news, null, null, null);

@@ -51,7 +51,7 @@ check(posix_kill((int) file_get_contents("$dir/node-2/pid"), 9), 'the node is no
 // Publish through the first node and receive through the third.
 (new TopicsApi($http, $three))->putTopic('news');
 $sports = new SubscriptionConfig(['filter' => new SubscriptionFilter(['routing_key' => 'sports.#'])]);
-(new SubscriptionsApi($http, $one))->putSubscription('news', 'sports', $sports);
+(new SubscriptionsApi($http, $one))->putSubscription('news', 'sports', subscription_config: $sports);
 $goal = new OutgoingMessage(['body' => 'goal', 'routing_key' => 'sports.football']);
 $published = (new TopicsApi($http, $one))->publishMessages('news', new SendRequest(['messages' => [$goal]]));
 check($published->getResults()[0]->getMatchedSubscriptions() === 1, $published);

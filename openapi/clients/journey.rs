@@ -94,7 +94,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let filter =
         SubscriptionFilter { routing_key: Some("sports.#".to_owned()), ..Default::default() };
     let sports = SubscriptionConfig { filter: Some(Box::new(filter)), ..Default::default() };
-    put_subscription(&one, "news", "sports", Some(sports)).await?;
+    put_subscription(&one, "news", "sports", None, Some(sports)).await?;
     let goal = OutgoingMessage {
         body: Some("goal".to_owned()),
         routing_key: Some("sports.football".to_owned()),

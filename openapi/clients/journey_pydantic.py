@@ -86,7 +86,7 @@ MessagesApi(three).ack_message("orders", message.receipt)
 # Publish through the first node and receive through the third.
 TopicsApi(three).put_topic("news")
 sports = SubscriptionConfig(filter=SubscriptionFilter(routing_key="sports.#"))
-SubscriptionsApi(one).put_subscription("news", "sports", sports)
+SubscriptionsApi(one).put_subscription("news", "sports", subscription_config=sports)
 news = SendRequest(messages=[OutgoingMessage(body="goal", routing_key="sports.football")])
 published = TopicsApi(one).publish_messages("news", news)
 assert published.results[0].matched_subscriptions == 1, published
