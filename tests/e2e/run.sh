@@ -27,7 +27,7 @@ install_programs() {
   local entry missing=() sudo=()
   local programs=(cc:build-essential chromium curl haproxy ip:iproute2 jq npm openssl pkill:procps)
   if [ "$markers" != gate ]; then
-    programs+=(buildah javac:default-jdk-headless nginx:nginx-light php:php-cli promtool:prometheus ruby)
+    programs+=(buildah busybox javac:default-jdk-headless nginx:nginx-light php:php-cli promtool:prometheus ruby)
     [ -d /usr/share/php/GuzzleHttp ] || missing+=(php-guzzlehttp-guzzle php-mbstring)
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || command -v postgres >/dev/null || missing+=(postgresql)
     ruby -e 'require "typhoeus"' 2>/dev/null || missing+=(ruby-typhoeus)
