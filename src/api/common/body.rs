@@ -93,6 +93,7 @@ pub type JsonEncoder<T> = fn(T, &mut Vec<u8>) -> serde_json::Result<()>;
 pub struct JsonResponse<T> {
     status: StatusCode,
     etag: Option<String>,
+    header: Option<(&'static str, String)>,
     /// The total size of the messages in `value`.
     payload_bytes: usize,
     /// The memory reservation for those messages, held until they are encoded.
@@ -107,6 +108,7 @@ impl<T> JsonResponse<T> {
         Self {
             status: StatusCode::OK,
             etag: None,
+            header: None,
             payload_bytes: 0,
             _memory: None,
             encoder: None,
@@ -145,6 +147,12 @@ impl<T> JsonResponse<T> {
         self.etag = Some(format!("\"{}\"", field(&self.value)));
         self
     }
+
+    /// Sets one more header, if there is a `value`. The `name` must be in lowercase.
+    pub fn header(mut self, name: &'static str, value: Option<impl ToString>) -> Self {
+        self.header = value.map(|value| (name, value.to_string()));
+        self
+    }
 }
 
 impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
@@ -169,6 +177,11 @@ impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
         if let Some(etag) = self.etag.and_then(|etag| HeaderValue::try_from(etag).ok()) {
             response.headers_mut().insert(ETAG, etag);
+        }
+        if let Some((name, value)) = self.header
+            && let Ok(value) = HeaderValue::try_from(value)
+        {
+            response.headers_mut().insert(name, value);
         }
         response
     }

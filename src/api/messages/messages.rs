@@ -20,6 +20,7 @@ use tertulia_api_types::messages::{
     Durability, ReceiveRequest, ReceiveResponse, ReceivedMessage, SendRequest, SendResponse,
     SendResult,
 };
+use tertulia_api_types::routing::DISPATCHER_HEADER;
 use tertulia_api_types::settlements::{SettlementRequest, SettlementResponse};
 use tertulia_base::limits;
 use tertulia_broker::purges::PurgeReport;
@@ -56,8 +57,11 @@ impl MessageRoutes {
         let broker = &auth.app.broker;
         let caller = &auth.caller;
         let key = key.as_deref();
+        let dispatcher = broker.producer.forwards_send_to(&queue, &messages, key);
         let results = broker.producer.send(caller, &queue, messages, durability, key).await?;
-        send_response(results, "queue", &queue).map(JsonResponse::created)
+
+        let response = send_response(results, "queue", &queue)?;
+        Ok(JsonResponse::created(response).header(DISPATCHER_HEADER, dispatcher))
     }
 
     /// Send a raw message
@@ -152,7 +156,9 @@ pub(super) async fn receive_from(
     // A waiting request releases its slot, so that other requests can use it.
     let on_idle = || auth.slot.iter().for_each(SlotHandle::release);
     let messages = broker.receiver.receive(&auth.caller, source, request, on_idle).await?;
-    Ok(receive_response(messages, None))
+
+    let dispatcher = broker.sources.forwards_receive_to(source);
+    Ok(receive_response(messages, None).header(DISPATCHER_HEADER, dispatcher))
 }
 
 /// Settles leases and receives the next messages. If the receive succeeds, so does the request,
@@ -169,7 +175,9 @@ async fn settle_and_receive(
         settler.settle_and_receive(&auth.caller, source, settlements, request).await?;
     // The error of the receive alone would claim that the request changed nothing.
     let received = received.map_err(|error| Problem::from(error).with_unknown_outcome())?;
-    Ok(receive_response(received, Some(batch.into_response(statuses, source).0)))
+
+    let response = receive_response(received, Some(batch.into_response(statuses, source).0));
+    Ok(response.header(DISPATCHER_HEADER, auth.app.broker.sources.forwards_receive_to(source)))
 }
 
 fn receive_response(

@@ -23,6 +23,7 @@ use tertulia_api_types::browse::{
 use tertulia_api_types::failures::{RetryRequest, RetryResult};
 use tertulia_api_types::messages::{Durability, ReceiveRequest, ReceiveResponse, SendRequest};
 use tertulia_api_types::publish::PublishResponse;
+use tertulia_api_types::routing::DISPATCHER_HEADER;
 use tertulia_api_types::search::{SearchRequest, SearchResult};
 use tertulia_api_types::settlements::{
     LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
@@ -74,11 +75,14 @@ impl TopicMessageRoutes {
         let caller = &auth.caller;
         let require_route = require_route.get();
         let key = key.as_deref();
+        let dispatcher = broker.producer.forwards_publish_to(&topic, &messages, key);
         let results = broker
             .producer
             .publish(caller, &topic, messages, durability, require_route, key)
             .await?;
-        publish_response(results, &topic).map(JsonResponse::created)
+
+        let response = publish_response(results, &topic)?;
+        Ok(JsonResponse::created(response).header(DISPATCHER_HEADER, dispatcher))
     }
 
     /// Publish a raw message

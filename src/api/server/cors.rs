@@ -19,7 +19,8 @@ use tertulia_api_types::codes;
 const ALLOWED_HEADERS: &str = "authorization, baggage, content-type, idempotency-key, \
      if-match, last-event-id, traceparent, tracestate, x-request-id, x-worker-id, x-worker-name";
 /// The response headers that a script may read.
-const EXPOSED_HEADERS: &str = "etag, retry-after, x-background-work, x-consumer-id, x-request-id";
+const EXPOSED_HEADERS: &str = "etag, retry-after, x-background-work, x-consumer-id, \
+     x-dispatcher, x-node-id, x-node-stopping, x-request-id";
 /// How long a browser may cache a preflight response, in seconds.
 const MAX_AGE_SECONDS: &str = "600";
 

@@ -43,6 +43,7 @@ use tertulia_api_httpd::uri::percent_decode;
 use tertulia_api_rest::legacy::{self};
 use tertulia_api_rest::spec;
 use tertulia_api_types::codes;
+use tertulia_api_types::routing::STOPPING_HEADER;
 use tertulia_base::env::Rng;
 use tertulia_base::ids::RequesterId;
 use tertulia_base::limits::{OPERATION_TIMEOUT, PARAMETERS_MAX};
@@ -109,10 +110,14 @@ impl Endpoint for ApiEndpoint {
             response.headers_mut().append(WWW_AUTHENTICATE, basic);
         }
 
+        let is_stopping = *self.app.ready.borrow() == Readiness::Stopping;
+        if is_stopping {
+            response.headers_mut().insert(STOPPING_HEADER, HeaderValue::from_static("true"));
+        }
+
         // During shutdown, close the connection with this response. Closing it later could race
         // with the client's next request.
-        let should_close = is_http_1 && *self.app.ready.borrow() == Readiness::Stopping;
-        if should_close && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        if is_stopping && is_http_1 && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
 

@@ -131,6 +131,21 @@ async fn request_id_is_echoed_or_generated() {
 }
 
 #[tokio::test]
+async fn node_gives_its_id_only_while_ready_and_says_when_it_is_stopping() {
+    let ready = endpoint(api_deps(Readiness::Ready));
+    let reply = call(&ready, get_request("/readyz")).await;
+    assert_eq!(reply.header("x-node-id"), "0000000000000007");
+    assert_eq!(reply.header("x-node-stopping"), "");
+
+    let stopping = endpoint(api_deps(Readiness::Stopping));
+    for path in ["/readyz", "/livez"] {
+        let reply = call(&stopping, get_request(path)).await;
+        assert_eq!(reply.header("x-node-id"), "", "{path}");
+        assert_eq!(reply.header("x-node-stopping"), "true", "{path}");
+    }
+}
+
+#[tokio::test]
 async fn anonymous_requests_are_rejected_before_the_body_is_read() {
     let endpoint = endpoint(api_deps(Readiness::Ready));
     for op in operations::OPERATIONS.iter().filter(|op| !op.access.is_public()) {

@@ -31,6 +31,7 @@ pub mod problem;
 pub mod publish;
 pub mod queues;
 pub mod reservations;
+pub mod routing;
 pub mod scalars;
 pub mod schedules;
 #[cfg(feature = "openapi")]

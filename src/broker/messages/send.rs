@@ -1,6 +1,7 @@
 //! Sends messages: checks permissions and limits against the catalog, then stores the batch in one
 //! operation.
 
+mod forwarding;
 pub mod publish;
 
 use super::replica_errors::ErrorTranslator;

@@ -11,7 +11,7 @@ use crate::{BrokerDeps, BrokerError, BrokerResult, Caller};
 use futures_util::FutureExt as _;
 use smallvec::SmallVec;
 use std::sync::Arc;
-use tertulia_base::ids::{SubscriptionId, UserId};
+use tertulia_base::ids::{NodeId, SubscriptionId, UserId};
 use tertulia_base::names::{QueueName, TopicName};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::failure::LastError;
@@ -213,6 +213,14 @@ impl Sources {
         let Source::Queue(name) = source else { return 0 };
         let record = self.ctx.catalog.live(&RecordKey::new(Kind::Queue, name));
         record.and_then(|record| Some(record.queue()?.config.wait_seconds)).unwrap_or(0)
+    }
+
+    /// Returns the node to which this one would forward a receive, if any. Checks no permission, so
+    /// reveal the result only if the receive succeeds.
+    pub fn forwards_receive_to(&self, source: Source<'_>) -> Option<NodeId> {
+        let (kind, name) = source.object();
+        let record = self.ctx.catalog.live(&RecordKey::new(kind, name))?;
+        self.lookup.forwards_to(&record, true)
     }
 
     /// Resolves a source and checks that the caller has `permission` on it. A creator who lost the

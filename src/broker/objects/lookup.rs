@@ -9,7 +9,7 @@ use crate::object::{Object, covered_key, to_entry};
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Entry, Outcome};
 use std::slice::from_ref;
 use std::sync::Arc;
-use tertulia_base::ids::Generation;
+use tertulia_base::ids::{Generation, NodeId};
 use tertulia_protocol::op;
 use tertulia_protocol::record::{Permission, Record, RecordKey, RecordState, Topic, Value};
 use tertulia_replication::quorum::coordinator::{Coordinator, StreamRef};
@@ -154,6 +154,11 @@ impl Lookup {
             .catalog
             .stream_by_generation(generation)
             .or_else(|| self.ctx.catalog.subscription_by_generation(generation))
+    }
+
+    /// Returns the node to which this one would forward an operation on a live queue or topic.
+    pub(crate) fn forwards_to(&self, record: &Record, needs_dispatcher: bool) -> Option<NodeId> {
+        self.coordinator.forwards_to(&self.live_stream(record)?, needs_dispatcher)
     }
 
     /// Returns whether this node is the dispatcher of a live queue or topic.

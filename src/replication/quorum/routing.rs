@@ -155,6 +155,20 @@ impl Coordinator {
         matches!(self.route_to_dispatcher(stream), Route::Local)
     }
 
+    /// Returns the node to which this one would first forward an operation, if any.
+    pub fn forwards_to(&self, stream: &StreamRef, needs_dispatcher: bool) -> Option<NodeId> {
+        let route = if needs_dispatcher {
+            self.route_to_dispatcher(stream)
+        } else {
+            self.route_to_replica(stream)
+        };
+
+        match route {
+            Route::Local => None,
+            Route::Remote(nodes) => nodes.first().copied(),
+        }
+    }
+
     /// Returns the replicas sorted by their availability, then by whether they have disk space,
     /// then by preference order. Includes this node only if its replica is healthy.
     fn replicas_by_preference(&self, stream: &StreamRef) -> NodeList {

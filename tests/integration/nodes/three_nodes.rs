@@ -3,6 +3,7 @@
 
 mod corrupt_disks;
 mod lost_leases;
+mod routing_headers;
 
 use common::eventually::eventually;
 use common::fault_disk::FaultDisk;

@@ -106,3 +106,6 @@ const SEND_EXAMPLES: &[Example] = &[
         json: r#"{"messages": [{"body_base64": "AAEC"}]}"#,
     },
 ];
+
+/// The response headers of an operation that may be forwarded to the dispatcher.
+const ROUTING_HEADERS: &[&str] = &["X-Dispatcher", "X-Node-Stopping"];

@@ -11,6 +11,7 @@ use tertulia_api_common::params::Path;
 use tertulia_api_types::layout::{LayoutChange, LayoutChangeRequest, LayoutView};
 use tertulia_api_types::ok_to_stop::StopCheck;
 use tertulia_api_types::operations::{ClusterView, Liveness, Readiness, TaskPage, UpgradeResult};
+use tertulia_api_types::routing::NODE_ID_HEADER;
 use tertulia_base::ids::NodeId;
 
 /// Handlers for `/v1/cluster`, the probes and `/metrics`.
@@ -99,9 +100,11 @@ impl OperatorRoutes {
         if let Some(problem) = ctx.app.ready.borrow().problem() {
             return Err(problem);
         }
+
         let problems =
             Some(ctx.app.broker.cluster.local_problems()).filter(|problems| !problems.is_empty());
-        Ok(JsonResponse::ok(Readiness { ready: true, problems }))
+        let response = JsonResponse::ok(Readiness { ready: true, problems });
+        Ok(response.header(NODE_ID_HEADER, Some(&ctx.app.node)))
     }
 
     /// Get metrics in the Prometheus text format

@@ -362,6 +362,18 @@ fn response_headers() -> Value {
             string_header("Present if an administrator made the request: `suspended`."),
         ),
         ("X-Consumer-Id", string_header("Identifies the stream in `cancel_consumer`.")),
+        (
+            "X-Dispatcher",
+            string_header(
+                "The id of the node to which such requests are forwarded, if they are. Sending \
+                 them there saves the cluster work.",
+            ),
+        ),
+        ("X-Node-Id", string_header("The id of the node that responded.")),
+        (
+            "X-Node-Stopping",
+            string_header("Present in any response of a node that is shutting down: `true`."),
+        ),
     ])
 }
 

@@ -150,6 +150,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
         access: AccessRule::Public,
         is_probe: true,
         success: &[(200, "The node is ready to accept requests.")],
+        response_headers: &["X-Node-Id"],
         extra_codes: &[TOO_LARGE, STARTING, NOT_READY, NOT_A_MEMBER],
         ..READ
     },

@@ -1,6 +1,6 @@
 //! The operations for the messages of a queue.
 
-use super::{QUEUE, READ, RECEIPT, SEND_EXAMPLES, WRITE};
+use super::{QUEUE, READ, RECEIPT, ROUTING_HEADERS, SEND_EXAMPLES, WRITE};
 use crate::operations::{AccessRule, Audit, Body, BodyLimit, Links, Operation, ScopedKeys};
 use tertulia_api_types::codes::{
     CONSUMER_NOT_FOUND, DRAINING, FORBIDDEN, IDEMPOTENCY_MISMATCH, INVALID_RECEIPT, LEASE_LOST,
@@ -32,6 +32,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             201,
             "At least one message was stored. The body has a result for each message.",
         )],
+        response_headers: ROUTING_HEADERS,
         links: Some(Links {
             to: &["get_message", "reschedule_message", "delete_message"],
             parameters: &[QUEUE, ("message_id", "$response.body#/results/0/id")],
@@ -73,6 +74,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
         body: Body::RawMessage { example: r#"{"drink": "tea"}"# },
         body_limit: BodyLimit::NodeWide,
         success: &[(201, "The message was stored. The body has its result.")],
+        response_headers: ROUTING_HEADERS,
         extra_codes: &[FORBIDDEN, QUEUE_NOT_FOUND, DRAINING, IDEMPOTENCY_MISMATCH, QUOTA_EXCEEDED],
         ..WRITE
     },
@@ -183,6 +185,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             example: r#"{"max_messages": 1, "wait_seconds": 5, "lease_seconds": 600}"#,
         },
         success: &[(200, "The leased messages. The list is empty if no message was available.")],
+        response_headers: ROUTING_HEADERS,
         links: Some(Links {
             to: &["ack_message", "extend_lease", "release_message"],
             parameters: &[QUEUE, RECEIPT],

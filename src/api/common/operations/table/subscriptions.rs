@@ -1,6 +1,6 @@
 //! The operations for subscriptions, and their webhooks and messages.
 
-use super::{READ, RECEIPT, SUBSCRIPTION, TOPIC, WRITE};
+use super::{READ, RECEIPT, ROUTING_HEADERS, SUBSCRIPTION, TOPIC, WRITE};
 use crate::operations::{AccessRule, Audit, Body, BodyLimit, Links, Operation, ScopedKeys};
 use tertulia_api_types::codes::{
     ALREADY_EXISTS, CONFIG_CONFLICT, DELIVERS_TO_QUEUE, DRAINING, FORBIDDEN, INVALID_RECEIPT,
@@ -331,6 +331,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             example: r#"{"max_messages": 1, "wait_seconds": 5, "lease_seconds": 600}"#,
         },
         success: &[(200, "The leased messages. The list is empty if no message was available.")],
+        response_headers: ROUTING_HEADERS,
         links: Some(Links {
             to: &[
                 "ack_subscription_message",

@@ -1,6 +1,6 @@
 //! The operations for topics, and their schedules and grants.
 
-use super::{ALL_USERS, READ, SEND_EXAMPLES, TOPIC, WRITE};
+use super::{ALL_USERS, READ, ROUTING_HEADERS, SEND_EXAMPLES, TOPIC, WRITE};
 use crate::operations::{AccessRule, Audit, Body, BodyLimit, Links, Operation, ScopedKeys};
 use tertulia_api_types::codes::{
     ALREADY_EXISTS, CONFIG_CONFLICT, FORBIDDEN, IDEMPOTENCY_MISMATCH, NOT_EMPTY, NOT_OWNER,
@@ -253,6 +253,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             201,
             "At least one message was stored. The body has a result for each message.",
         )],
+        response_headers: ROUTING_HEADERS,
         extra_codes: &[
             FORBIDDEN,
             TOPIC_NOT_FOUND,
@@ -276,6 +277,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
         body: Body::RawMessage { example: r#"{"drink": "tea"}"# },
         body_limit: BodyLimit::NodeWide,
         success: &[(201, "The message was stored. The body has its result.")],
+        response_headers: ROUTING_HEADERS,
         extra_codes: &[
             FORBIDDEN,
             TOPIC_NOT_FOUND,
