@@ -24,7 +24,7 @@ from ._errors import (
 )
 from ._http import CertificateError, ConnectionPool, HttpResponse, NetworkError, TimedOut, TlsError
 from ._silence import PROBE_TIMEOUT_SECONDS, SilenceMonitor
-from ._tasks import now
+from ._tasks import cancel_all, now, spawn
 
 ATTEMPT_SECONDS = 15.0
 BACKOFF_MIN_SECONDS = 0.1
@@ -92,7 +92,7 @@ class Response:
 
 
 class Transport:
-    """The connection pool, and the endpoint that all requests currently use."""
+    """The connection pool, and the endpoints that requests currently use."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -104,10 +104,13 @@ class Transport:
         self.endpoints = Endpoints(config.endpoints)
         self._pool = ConnectionPool(config)
         self._monitor = SilenceMonitor(self.endpoints, self._probe)
+        # The search for a dispatcher has at most one probe in flight.
+        self._identifying: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
         self.credentials.close()
         await self._monitor.close()
+        await cancel_all(self._identifying)
         await self._pool.close()
 
     def _headers(self, request: Request) -> dict[str, str]:
@@ -160,7 +163,31 @@ class Transport:
                 raise _no_response(endpoint, error, exchange.is_written) from None
 
         self._monitor.record_response(endpoint)
+        self._follow_dispatcher(endpoint, request.path, response.headers)
         return _parse(endpoint, request, response)
+
+    def _follow_dispatcher(self, endpoint: str, path: str, headers: Mapping[str, str]) -> None:
+        dispatchers = self.endpoints.dispatchers
+        if "X-Node-Stopping" in headers:
+            dispatchers.avoid(endpoint)
+
+        if dispatcher := headers.get("X-Dispatcher"):
+            dispatchers.record_forward(path, dispatcher)
+            if not self._identifying and (url := dispatchers.next_probe(dispatcher)):
+                spawn(self._identifying, self._identify(url))
+
+    async def _identify(self, endpoint: str) -> None:
+        dispatchers = self.endpoints.dispatchers
+        exchange = self._pool.start("GET", f"{endpoint}/readyz", {})
+        try:
+            response = await exchange.wait(PROBE_TIMEOUT_SECONDS)
+        except NetworkError:
+            response = None
+
+        if response and response.status < 500:
+            dispatchers.record_identity(endpoint, response.headers.get("X-Node-Id"))
+        else:
+            dispatchers.avoid(endpoint)
 
     async def _probe(self, endpoint: str) -> bool:
         try:
@@ -179,7 +206,8 @@ class Failover:
         self._transport = transport
         self._backoff_max_seconds = backoff_max_seconds
         self._endpoint = transport.endpoints.current
-        self._failures = 0
+        # The endpoint of each failed attempt of this round.
+        self._failures: list[str] = []
         self._misconfigured: set[str] = set()
         self._renewal_deadline: float | None = None
         self._retry_after = 0.0
@@ -205,7 +233,7 @@ class Failover:
 
     async def _exchange(self, request: Request, timeout: float) -> Response:
         transport = self._transport
-        endpoint = self._endpoint = transport.endpoints.current
+        endpoint = self._endpoint = transport.endpoints.choose(request.path)
         started = now()
         try:
             response = await transport.exchange(endpoint, request, timeout)
@@ -250,7 +278,7 @@ class Failover:
             return
 
         report(error)
-        self._failures = 0
+        self._failures.clear()
         delay = max(self._backoff, self._retry_after) + random.uniform(0, self._backoff)
         self._backoff = min(2 * self._backoff, self._backoff_max_seconds / 2)
         self._retry_after = 0
@@ -259,12 +287,12 @@ class Failover:
     def _fail_over(self) -> bool:
         """Leaves the failed endpoint, and returns whether this round has another one to try."""
         endpoints = self._transport.endpoints
-        endpoints.leave(self._endpoint)
+        endpoints.leave(self._endpoint, self._failures)
 
         usable = endpoints.usable()
         if self._endpoint in usable:
-            self._failures += 1
-        return self._failures < len(usable) or self._endpoint not in usable
+            self._failures.append(self._endpoint)
+        return len(self._failures) < len(usable) or self._endpoint not in usable
 
 
 def _no_response(endpoint: str, cause: NetworkError, is_written: bool) -> TertuliaError:

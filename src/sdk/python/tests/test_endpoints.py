@@ -25,6 +25,14 @@ def test_failovers_visit_each_endpoint_in_turn(endpoints):
     assert leave_in_turn(endpoints, 4) == ["b", "c", "a", "b"]
 
 
+def test_failover_passes_over_tried_endpoints_until_the_round_is_over(endpoints):
+    endpoints.leave("a", ["b"])
+    assert endpoints.current == "c"
+
+    endpoints.leave("c", ["b", "a"])
+    assert endpoints.current == "a"
+
+
 def test_concurrent_failures_move_the_client_only_once(endpoints):
     endpoints.leave("a")
     endpoints.leave("a")

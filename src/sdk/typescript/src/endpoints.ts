@@ -1,6 +1,7 @@
-/** Chooses the endpoint that all requests of a client use. */
+/** Chooses the endpoint of each request: its dispatcher's if possible, or else the current one. */
 
 import { debuglog } from "node:util";
+import { Dispatchers } from "./dispatchers.js";
 import { now } from "./time.js";
 
 /**
@@ -14,6 +15,7 @@ const log = debuglog("tertulia");
 
 export class Endpoints {
   readonly urls: readonly string[];
+  readonly dispatchers: Dispatchers;
   #current: string;
   /** The endpoint that the client was on before any failover that is still in progress. */
   #settled: string;
@@ -23,6 +25,7 @@ export class Endpoints {
 
   constructor(urls: readonly string[]) {
     this.urls = [...new Set(urls)];
+    this.dispatchers = new Dispatchers(this.urls);
     this.#current = this.urls[Math.floor(Math.random() * this.urls.length)] as string;
     this.#settled = this.#current;
   }
@@ -31,23 +34,34 @@ export class Endpoints {
     return this.#current;
   }
 
+  choose(path: string): string {
+    return this.dispatchers.endpointFor(path) ?? this.#current;
+  }
+
   /** The endpoints to try. Silent ones are among them only if no other responds. */
   get usable(): readonly string[] {
     const urls = this.urls.filter((it) => (this.#silentUntil.get(it) ?? -Infinity) < now());
     return urls.every((it) => this.#unreachable.has(it)) ? this.urls : urls;
   }
 
-  /** Moves on to the next endpoint, unless a concurrent call has already left this one. */
-  leave(failed: string): void {
+  /**
+   * Moves on to the next endpoint, unless a concurrent call has already left this one. A call may
+   * have `tried` a dispatcher out of turn, which then comes last.
+   */
+  leave(failed: string, tried: readonly string[] = []): void {
+    this.#stopPreferring(failed);
     if (this.#current !== failed) return;
 
     const { urls, usable } = this;
     const after = urls.indexOf(failed) + 1;
     const inTurn = [...urls.slice(after), ...urls.slice(0, after)];
-    this.#current = inTurn.find((it) => usable.includes(it)) as string;
+    const candidates = inTurn.filter((it) => usable.includes(it));
+    const untried = candidates.find((it) => it !== failed && !tried.includes(it));
+    this.#current = untried ?? (candidates[0] as string);
   }
 
   leaveSilent(silent: string, responsive: string): void {
+    this.#stopPreferring(silent);
     this.#silentUntil.set(silent, now() + SILENT_MS);
     if (this.#current !== silent) return;
 
@@ -70,5 +84,11 @@ export class Endpoints {
 
     log("switched from %s to %s", this.#settled, url);
     this.#settled = url;
+  }
+
+  #stopPreferring(failed: string): void {
+    // Its requests now go to the current endpoint, which is a failover too.
+    if (failed !== this.#current && this.dispatchers.isIdentified(failed)) this.#settled = failed;
+    this.dispatchers.avoid(failed);
   }
 }

@@ -18,8 +18,16 @@ export interface HttpRequest {
 
 export interface HttpResponse {
   status: number;
-  retryAfter: string | null | undefined;
+  headers: ResponseHeaders;
   text: string;
+}
+
+/** The headers that the client uses. */
+export interface ResponseHeaders {
+  retryAfter: string | undefined;
+  dispatcher: string | undefined;
+  nodeId: string | undefined;
+  isNodeStopping: boolean;
 }
 
 /** The original error is not kept, because it can hold part of the response. */
@@ -63,12 +71,12 @@ export class ConnectionPool {
       const request = (isSecure ? httpsRequest : httpRequest)(url, options, (response) => {
         const chunks: Buffer[] = [];
         const status = response.statusCode ?? 0;
-        const retryAfter = response.headers["retry-after"];
+        const received = readHeaders((name) => response.headers[name]?.toString());
         response.on("data", (chunk) => chunks.push(chunk));
         response.on("error", reject);
         response.on("end", () => {
           signal.removeEventListener("abort", abort);
-          resolve({ status, retryAfter, text: Buffer.concat(chunks).toString() });
+          resolve({ status, headers: received, text: Buffer.concat(chunks).toString() });
         });
       });
       const abort = () => {
@@ -106,11 +114,20 @@ export function fetchHttp(send: typeof fetch): Http {
         redirect: "manual",
         signal,
       });
-      const retryAfter = response.headers.get("retry-after");
-      return { status: response.status, retryAfter, text: await response.text() };
+      const received = readHeaders((name) => response.headers.get(name) ?? undefined);
+      return { status: response.status, headers: received, text: await response.text() };
     } catch (error) {
       return toNetworkError((error as Error | undefined)?.cause ?? error);
     }
+  };
+}
+
+function readHeaders(get: (name: string) => string | undefined): ResponseHeaders {
+  return {
+    retryAfter: get("retry-after"),
+    dispatcher: get("x-dispatcher"),
+    nodeId: get("x-node-id"),
+    isNodeStopping: get("x-node-stopping") !== undefined,
   };
 }
 

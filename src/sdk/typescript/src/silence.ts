@@ -15,7 +15,7 @@ const QUIET_MS = 500;
 const POLL_QUIET_MS = 3_000;
 /** The head start of the probe of a quiet node, and the least time between two such probes. */
 const PROBE_MS = 1_000;
-const PROBE_TIMEOUT_MS = 5_000;
+export const PROBE_TIMEOUT_MS = 5_000;
 const OTHER_PROBES_MAX = 3;
 /** The least time that a quiet node still gets once another one has responded. */
 const LAST_CHANCE_MS = 500;

@@ -11,7 +11,7 @@ import {
   Unavailable,
 } from "./errors.js";
 import type { Http, HttpRequest, HttpResponse, NetworkError, Progress } from "./http.js";
-import { SilenceMonitor } from "./silence.js";
+import { PROBE_TIMEOUT_MS, SilenceMonitor } from "./silence.js";
 import { now, sleep, Timer } from "./time.js";
 
 /** How long a node has to respond, not counting the upload or the wait of a long poll. */
@@ -65,13 +65,15 @@ export class Failure {
   ) {}
 }
 
-/** The connection settings and the preferred node, which all calls of a client share. */
+/** The connection settings and the preferred nodes, which all calls of a client share. */
 export class Transport {
   /** Whether a request has succeeded, which shows that the client is configured correctly. */
   hasConnected = false;
   readonly endpoints: Endpoints;
   readonly #http: Http;
   readonly #monitor: SilenceMonitor;
+  /** The search for a dispatcher has at most one probe in flight. */
+  #identifying: AbortController | undefined;
 
   constructor(
     readonly access: Access,
@@ -84,11 +86,16 @@ export class Transport {
 
   close(): void {
     this.#monitor.close();
+    this.#identifying?.abort();
   }
 
-  /** Sends one request to the current node. Never rejects. */
-  async send<T>(request: Request<T>, deadline: number, stop?: AbortSignal): Promise<T | Failure> {
-    const endpoint = this.endpoints.current;
+  /** Makes one attempt. Never rejects. */
+  async send<T>(
+    endpoint: string,
+    request: Request<T>,
+    deadline: number,
+    stop?: AbortSignal,
+  ): Promise<T | Failure> {
     const controller = new AbortController();
     const progress: Progress = { isConnecting: false };
 
@@ -123,6 +130,7 @@ export class Transport {
 
   #receive<T>(endpoint: string, request: Request<T>, response: HttpResponse): T | Failure {
     this.#monitor.recordResponse(endpoint);
+    this.#followDispatcher(endpoint, request.path, response);
 
     const result = parseResponse(endpoint, request, response);
     if (!(result instanceof Failure)) {
@@ -130,6 +138,34 @@ export class Transport {
       this.endpoints.recordSuccess(endpoint);
     }
     return result;
+  }
+
+  #followDispatcher(endpoint: string, path: string, { headers }: HttpResponse): void {
+    const { dispatchers } = this.endpoints;
+    if (headers.isNodeStopping) dispatchers.avoid(endpoint);
+    if (!headers.dispatcher) return;
+
+    dispatchers.recordForward(path, headers.dispatcher);
+    const url = !this.#identifying && dispatchers.nextProbe(headers.dispatcher);
+    if (url) void this.#identify(url);
+  }
+
+  async #identify(endpoint: string): Promise<void> {
+    const controller = new AbortController();
+    const timer = new Timer(PROBE_TIMEOUT_MS, () => controller.abort());
+    this.#identifying = controller;
+
+    const request = { url: `${endpoint}/readyz`, method: "GET", headers: {}, body: "" };
+    const response = await this.#http(request, controller.signal);
+    timer.cancel();
+    this.#identifying = undefined;
+
+    const { dispatchers } = this.endpoints;
+    if ("status" in response && response.status < 500) {
+      dispatchers.recordIdentity(endpoint, response.headers.nodeId);
+    } else {
+      dispatchers.avoid(endpoint);
+    }
   }
 
   async #probe(endpoint: string, signal: AbortSignal): Promise<boolean> {
@@ -142,7 +178,8 @@ export class Transport {
 export class Retrier {
   readonly #transport: Transport;
   #endpoint = "";
-  #failuresInRound = 0;
+  /** The endpoint of each failed attempt of this round. */
+  #failures: string[] = [];
   /** The endpoints that do not appear to be a broker. */
   readonly #misconfigured = new Set<string>();
   /** Whether an attempt may have reached a broker, like a first long poll that was cut off. */
@@ -162,10 +199,10 @@ export class Retrier {
     deadline: number,
     stop?: AbortSignal,
   ): Promise<T | Failure> {
-    this.#endpoint = this.#transport.endpoints.current;
+    this.#endpoint = this.#transport.endpoints.choose(request.path);
     const { token } = this.#transport.access;
     const sentToken = token.value;
-    const result = await this.#transport.send(request, deadline, stop);
+    const result = await this.#transport.send(this.#endpoint, request, deadline, stop);
     if (!(result instanceof Failure)) return result;
     const { error, isAmbiguous, retryAfterMs } = result;
     this.#mayHaveConnected ||= isAmbiguous || this.#transport.hasConnected;
@@ -208,7 +245,7 @@ export class Retrier {
     const jitterMs = (Math.random() * this.#backoffMs) / 2;
     const delayMs = Math.max(BACKOFF_MIN_MS, this.#backoffMs / 2, this.#retryAfterMs) + jitterMs;
     this.#backoffMs = Math.min(this.#backoffMs * 2, this.#backoffMaxMs);
-    this.#failuresInRound = 0;
+    this.#failures = [];
     this.#retryAfterMs = 0;
     return delayMs;
   }
@@ -216,10 +253,13 @@ export class Retrier {
   /** Leaves the failed endpoint, and returns whether this round has another one to try. */
   #failOver(): boolean {
     const { endpoints } = this.#transport;
-    endpoints.leave(this.#endpoint);
+    endpoints.leave(this.#endpoint, this.#failures);
 
     const { usable } = endpoints;
-    return !usable.includes(this.#endpoint) || ++this.#failuresInRound < usable.length;
+    if (!usable.includes(this.#endpoint)) return true;
+
+    this.#failures.push(this.#endpoint);
+    return this.#failures.length < usable.length;
   }
 
   /**
@@ -290,10 +330,10 @@ interface Problem {
 function parseResponse<T>(
   endpoint: string,
   request: Request<T>,
-  { status, retryAfter, text }: HttpResponse,
+  { status, headers, text }: HttpResponse,
 ): T | Failure {
   const ok = status >= 200 && status < 300;
-  const retryAfterSeconds = Number(retryAfter) || 0;
+  const retryAfterSeconds = Number(headers.retryAfter) || 0;
   const retryAfterMs = Math.min(retryAfterSeconds * 1000, RETRY_AFTER_MAX_MS);
   try {
     const isEmpty = status === 204 || (status === 202 && text === "");

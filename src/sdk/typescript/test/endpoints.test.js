@@ -19,6 +19,15 @@ test("failovers visit each endpoint in turn", (t) => {
   assert.deepEqual(leaveInTurn(threeEndpoints(t), 4), ["b", "c", "a", "b"]);
 });
 
+test("a failover passes over tried endpoints until the round is over", (t) => {
+  const endpoints = threeEndpoints(t);
+  endpoints.leave("a", ["b"]);
+  assert.equal(endpoints.current, "c");
+
+  endpoints.leave("c", ["b", "a"]);
+  assert.equal(endpoints.current, "a");
+});
+
 test("concurrent failures move the client only once", (t) => {
   const endpoints = threeEndpoints(t);
   endpoints.leave("a");
