@@ -516,7 +516,9 @@ pub const RECORD_CACHE_TTL: Duration = Duration::from_secs(5);
 /// How long a revocation waits for an unresponsive member. This is [`RECORD_CACHE_TTL`] plus a
 /// margin, because that member's clock may run 2 % slower.
 pub const REVOCATION_TIMEOUT: Duration = Duration::from_millis(5_200);
-/// How often a node polls each other member for changes to records.
+/// How often a node polls each other member for changes to records. A poll also reports the node's
+/// commit count. If its data directory is restored from a backup, the loss of commits made since
+/// the last report goes undetected (G17).
 pub const CHANGES_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of entries in a node's changelog. A peer that is further behind compares digests
 /// instead.
@@ -659,9 +661,6 @@ pub const WITHDRAWN_REQUESTS_MAX: usize = 4_096;
 /// Maximum number of tombstones of moved messages and removed dead letters per reader. Each is kept
 /// for an hour. Beyond the limit, every ack of a settled message under an older lease gets 409.
 pub const MOVE_TOMBSTONES_MAX: usize = 16_384;
-/// How often a node reports its commit count to its peers. If its data directory is restored from a
-/// backup, the loss of commits made since the last report goes undetected.
-pub const COMMIT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of nodes that bootstrap a cluster together. Setting `cluster.seeds`.
 pub const SEEDS_MAX: usize = 200;
 /// Timeout for querying one node's bootstrap state, including the time to connect.

@@ -1,13 +1,15 @@
 //! Propagates decided records. They are pushed to all nodes immediately, and each node also polls
-//! all others every second.
+//! all others every second. The polls also carry the clocks and the start reports.
 
 use super::client::AcceptorClient;
 use super::index::is_long_expired;
 use super::registers::ChangeError;
 use super::wire::{KeyVersion, RecordEntry, Request, Response};
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::cluster_clock::ClockReport;
 use tertulia_base::ids::NodeId;
@@ -20,6 +22,11 @@ use tertulia_base::tasks::{Step, Task, Wake};
 use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::record::{Record, RecordKey, Value};
 use tokio::time::Instant;
+
+/// The shortest time from the start of one sync with a member to that of the next. Jitter extends
+/// it to at most [`CHANGES_POLL_INTERVAL`].
+const POLL_INTERVAL_MIN: Duration =
+    CHANGES_POLL_INTERVAL.saturating_sub(Duration::from_millis(250));
 
 /// Whether a sync with a member also compares all records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,7 +126,10 @@ impl Task for PeerSync {
         let is_due = self.compared_at.is_none_or(|at| at.elapsed() >= COMPARE_RECORDS_INTERVAL)
             | self.mismatch.update_and_check(client.mismatched_digests(self.node));
         let mode = if is_due { CompareMode::Always } else { CompareMode::IfNeeded };
-        let result = client.sync_from(self.node, &mut self.cursor, mode).await;
+
+        let started_at = Instant::now();
+        let sync = client.sync_from(self.node, &mut self.cursor, mode);
+        let result = client.report_during(self.node, sync).await;
         client.uncontacted.lock().remove(&self.node);
 
         match result {
@@ -132,8 +142,11 @@ impl Task for PeerSync {
         let error = result
             .is_none()
             .then_some("failed to sync metadata because the node is not responding");
-        let jitter = CHANGES_POLL_INTERVAL / 4;
-        Step::next(Wake::after(CHANGES_POLL_INTERVAL - jitter).jitter(jitter)).error(error)
+
+        // The sync counts toward the interval, so that no two reports are further apart (G17).
+        let pause = POLL_INTERVAL_MIN.saturating_sub(started_at.elapsed());
+        let jitter = CHANGES_POLL_INTERVAL.saturating_sub(POLL_INTERVAL_MIN);
+        Step::next(Wake::after(pause).jitter(jitter)).error(error)
     }
 }
 
@@ -256,10 +269,9 @@ impl AcceptorClient {
         let mut has_compared = false;
 
         loop {
-            let request = self.changes_request(*cursor);
             let sent_ms = self.deps.clock.boottime_ms();
-            let Response::Changes { log_id, next_position, changed, clocks } =
-                self.call(node, &request).await?
+            let Response::Changes { log_id, next_position, changed, clocks, .. } =
+                self.poll(node, *cursor).await?
             else {
                 return None;
             };
@@ -328,10 +340,37 @@ impl AcceptorClient {
         Some(())
     }
 
-    /// Builds a poll. It asks for the other members' clocks only if this node has a use for them.
-    fn changes_request(&self, ChangelogCursor { log_id, after }: ChangelogCursor) -> Request {
+    /// Sends one poll. It asks for the other members' clocks only if this node has a use for them.
+    async fn poll(&self, node: NodeId, cursor: ChangelogCursor) -> Option<Response> {
+        let ChangelogCursor { log_id, after } = cursor;
         let relays_clocks = self.deps.clock.needs_relayed_votes(&self.deps.layouts.current().peers);
-        Request::Changes { log_id, after, relays_clocks }
+        let report = self.start_reports.get().map(|reports| reports.current());
+        let request = Request::Changes { log_id, after, relays_clocks, report };
+
+        let response = self.call(node, &request).await;
+        if !matches!(response, Some(Response::Changes { is_start_known: true, .. })) {
+            self.report_separately(node);
+        }
+        response
+    }
+
+    /// Awaits a sync, and sends the start report separately whenever the next poll would be due. A
+    /// sync may wait for this node's disk or for other members, while the node keeps confirming
+    /// writes (RestoredNodesDoNotVote, G17).
+    async fn report_during<T>(&self, node: NodeId, sync: impl Future<Output = T>) -> T {
+        let mut sync = pin!(sync);
+        loop {
+            match tokio::time::timeout(POLL_INTERVAL_MIN, &mut sync).await {
+                Ok(result) => return result,
+                Err(_) => self.report_separately(node),
+            }
+        }
+    }
+
+    fn report_separately(&self, node: NodeId) {
+        if let Some(reports) = self.start_reports.get() {
+            Arc::clone(reports).report_separately(node);
+        }
     }
 
     /// Records the clock readings from a peer's response to a request sent at `sent_ms` (boottime).

@@ -7,6 +7,7 @@ use super::changelog::Changelog;
 use super::layouts::Layouts;
 use super::learner::Learner;
 use super::registers::{ChangeError, RegistersOpenError};
+use super::start_reports::StartReports;
 use super::version_floor::SharedFloor;
 use super::wire::{KeyVersion, RECORDS_CALL, RecordEntry, Request, Response};
 use bytes::Bytes;
@@ -79,6 +80,7 @@ pub(super) struct AcceptorClient {
     /// records.
     pub(super) propagated_layout: AtomicU64,
     pub(super) notice_listener: OnceLock<super::notices::NoticeListener>,
+    pub(super) start_reports: OnceLock<Arc<dyn StartReports>>,
 }
 
 /// When this node last fully synced with each member. Each time is the start of the sync, in
@@ -121,6 +123,7 @@ impl AcceptorClient {
             synced_notify: Notify::new(),
             propagated_layout: AtomicU64::new(1),
             notice_listener: OnceLock::new(),
+            start_reports: OnceLock::new(),
             deps,
         }))
     }

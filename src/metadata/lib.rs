@@ -52,6 +52,7 @@ pub mod registers;
 mod rows;
 mod server;
 mod single_node;
+mod start_reports;
 #[cfg(any(test, feature = "checks"))]
 pub mod testing;
 mod tombstone_gc;
@@ -67,5 +68,6 @@ pub use layouts::Layouts;
 pub use memory::memory_charge;
 pub use registers::{ChangeError, Draft, Registers, RegistersOpenError};
 pub use rows::has_initial_layout;
+pub use start_reports::{StartReport, StartReports};
 pub use tombstone_gc::TombstoneGcCursor;
 pub use wire::RECORDS_CALL;

@@ -1,6 +1,7 @@
 //! Handles metadata requests from other nodes.
 
 use super::client::AcceptorClient;
+use super::start_reports::StartReport;
 use super::wire::{RecordEntry, Request, Response};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -47,8 +48,8 @@ impl AcceptorClient {
                 Ok(()) => Response::Learned,
                 Err(_) => Response::Rejected,
             },
-            Request::Changes { log_id, after, relays_clocks } => {
-                self.changes(log_id, after, relays_clocks)
+            Request::Changes { log_id, after, relays_clocks, report } => {
+                self.changes(log_id, after, relays_clocks, report.as_ref())
             }
             Request::Digests => Response::Digests(self.deps.catalog.digests()),
             Request::Versions(bucket) => Response::Versions(self.deps.catalog.versions(bucket)),
@@ -69,7 +70,16 @@ impl AcceptorClient {
     }
 
     /// Reads the changelog, and adds this node's clock and optionally those of the other members.
-    fn changes(&self, log_id: u64, after: u64, relays_clocks: bool) -> Response {
+    /// Never waits for the disk.
+    fn changes(
+        &self,
+        log_id: u64,
+        after: u64,
+        relays_clocks: bool,
+        report: Option<&StartReport>,
+    ) -> Response {
+        let delivery = self.start_reports.get().zip(report);
+        let is_start_known = delivery.is_some_and(|(reports, report)| reports.receive(report));
         let batch = self.changelog.read_after(log_id, after, CHANGES_BATCH_MAX);
 
         let mut clocks = if relays_clocks { self.deps.clock.peer_reports() } else { Vec::new() };
@@ -81,6 +91,7 @@ impl AcceptorClient {
             next_position: batch.next_position,
             changed: batch.changed,
             clocks,
+            is_start_known,
         }
     }
 

@@ -1,5 +1,6 @@
 //! The metadata RPC messages. They are encoded with postcard, so variants may only be appended.
 
+use super::start_reports::StartReport;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::cluster_clock::ClockReport;
@@ -30,8 +31,8 @@ pub(super) enum Request {
     Decided(Vec<RecordEntry>),
     /// Fetches the changes after a position in a changelog. Each incarnation of a node has its own
     /// log. Without `relays_clocks`, the response has only the receiver's own clock, so its size
-    /// does not depend on the number of members.
-    Changes { log_id: u64, after: u64, relays_clocks: bool },
+    /// does not depend on the number of members. `report` has the sender's start and commit count.
+    Changes { log_id: u64, after: u64, relays_clocks: bool, report: Option<StartReport> },
     /// Fetches the digests of all buckets.
     Digests,
     /// Fetches the versions of the records in one bucket.
@@ -97,12 +98,14 @@ pub(super) enum Response {
     Learned,
     /// The changes up to `next_position`. If `changed` is `None`, the changelog does not go back
     /// far enough and the caller must compare digests. `clocks` contains the votes on the cluster
-    /// time of the node and, if requested, of the other members.
+    /// time of the node and, if requested, of the other members. `is_start_known` says whether the
+    /// node has a record of the reported start.
     Changes {
         log_id: u64,
         next_position: u64,
         changed: Option<Vec<KeyVersion>>,
         clocks: Vec<ClockReport>,
+        is_start_known: bool,
     },
     /// One digest per bucket.
     Digests(Vec<u64>),
@@ -135,7 +138,9 @@ mod tests {
     use super::*;
     use crate::Draft;
     use crate::testing::queue;
+    use tertulia_base::ids::Incarnation;
     use tertulia_base::sizes::assert_size;
+    use tertulia_protocol::layout::starts::NodeStart;
     use tertulia_protocol::record::Kind;
 
     /// A full comparison fetches 256 digests, then all versions in the buckets that differ.
@@ -165,8 +170,10 @@ mod tests {
         let prepare = Request::Prepare(view, key.clone(), ballot);
         assert_eq!(bytes(&prepare), [0, 1, 2, 3, 1, b'q', 3, 4]);
         assert_eq!(bytes(&Request::Read(view, key.clone())), [2, 1, 2, 3, 1, b'q']);
-        let poll = Request::Changes { log_id: 5, after: 6, relays_clocks: true };
-        assert_eq!(bytes(&poll), [4, 5, 6, 1]);
+        let start = NodeStart { incarnation: Incarnation(8), nonce: 9, commit: 10 };
+        let report = Some(StartReport { node: NodeId(7), address: "a".to_owned(), start });
+        let poll = Request::Changes { log_id: 5, after: 6, relays_clocks: true, report };
+        assert_eq!(bytes(&poll), [4, 5, 6, 1, 1, 7, 1, b'a', 8, 9, 10]);
         assert_eq!(bytes(&Request::Digests), [5]);
         assert_eq!(bytes(&Request::Versions(7)), [6, 7]);
         assert_eq!(bytes(&Request::Pull(vec![key])), [7, 1, 3, 1, b'q']);
@@ -179,7 +186,8 @@ mod tests {
             next_position: 2,
             changed: None,
             clocks: vec![ClockReport { member: NodeId(3), wall_ms: 4, age_ms: 5 }],
+            is_start_known: true,
         };
-        assert_eq!(response(&changes), [6, 1, 2, 0, 1, 3, 4, 5]);
+        assert_eq!(response(&changes), [6, 1, 2, 0, 1, 3, 4, 5, 1]);
     }
 }

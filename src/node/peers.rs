@@ -57,6 +57,8 @@ pub(super) struct PeerNetwork {
     pub(super) addresses: watch::Sender<Addresses>,
     /// This node's own address.
     pub(super) moves: Arc<Moves>,
+    /// This node's record of the other members' last starts.
+    pub(super) starts: Arc<PeerStarts>,
     pub(super) reachability: Arc<Reachability>,
     /// Handlers for calls from nodes that have not joined a cluster.
     non_member_handlers: Handlers,
@@ -117,7 +119,7 @@ impl PeerNetwork {
         let notices = NoticeReceiver::new(moves.address(), layouts.clone(), startup, settings);
         let non_member_handlers = BTreeMap::from([
             (BOOTSTRAP_CALL, active_state_handler(settings, &initial_layout, &layouts, startup)),
-            (STARTS_CALL, peer_starts.handler()),
+            (STARTS_CALL, peer_starts.clone().handler()),
             (JOIN_CALL, join_handler.clone().rpc_handler()),
             (MEMBER_NOTICE_CALL, notices.handler()),
         ]);
@@ -139,6 +141,7 @@ impl PeerNetwork {
             dialer,
             addresses,
             moves,
+            starts: peer_starts,
             notices,
             join_handler,
             joiner: None,

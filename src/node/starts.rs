@@ -43,7 +43,8 @@ struct StartRequest {
     /// The address that the node advertises.
     address: String,
     start: NodeStart,
-    /// Whether the peer is to record the start and the address, instead of only being queried.
+    /// Whether the peer is to record the start and the address, instead of only being queried. A
+    /// query of a confirmed process still updates the commit count of a start that is recorded.
     is_report: bool,
     phase: StartPhase,
 }

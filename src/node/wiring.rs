@@ -93,25 +93,25 @@ pub(super) fn assemble(
     let tasks = listener.tasks.clone();
     let replica = build_replica(deps, settings, &startup, &peers, timers.clone(), tasks.clone());
 
-    let superseded = CancellationToken::new();
-    let reporter = StartReporter::new(&startup, peers.moves.address(), superseded.clone());
-    let StartupState { identity, incarnation, store, clock, usage, .. } = startup;
-
     // `connect_replication` consumes `peers`, so take what the node needs from it first.
     let peer_listen_addr = peers.endpoint.listener().map(Listener::local_addr);
     let gossip = peers.endpoint.membership().clone();
     let addresses = peers.dialer.addresses.clone();
     let peer_address = peers.moves.address().to_owned();
-    let cluster = cluster_deps(settings, &peers, &listener, startup.secrets, usage.clone());
+    let cluster =
+        cluster_deps(settings, &peers, &listener, startup.secrets.clone(), startup.usage.clone());
     let join_handler = peers.join_handler.clone();
     let joiner = peers.joiner.take();
     let notices = peers.notices.clone();
 
-    let webhook_client = start_webhook_client(deps, &listener, clock.clone(), settings, &peers)?;
+    let webhook_client =
+        start_webhook_client(deps, &listener, startup.clock.clone(), settings, &peers)?;
+    let superseded = CancellationToken::new();
     let (registers, replication) =
-        connect_replication(deps, &listener, clock, peers, replica, keys.clone(), reporter)?;
+        connect_replication(deps, &listener, &startup, peers, replica, keys.clone(), &superseded)?;
     enable_send_throttle(&replication, deps, settings);
 
+    let StartupState { identity, incarnation, store, usage, .. } = startup;
     let token_verifier = start_oidc(deps, settings, &listener)?;
     let broker = Arc::new(Broker::new(&BrokerDeps {
         registers: registers.clone(),
@@ -317,11 +317,11 @@ pub(super) fn client_address(settings: &Settings, listener: &HttpListener) -> St
 fn connect_replication(
     deps: &NodeDeps,
     listener: &HttpListener,
-    clock: Arc<ClusterClock>,
+    startup: &StartupState,
     peers: PeerNetwork,
     replica: Arc<Replica>,
     keys: Arc<Keys>,
-    reporter: StartReporter,
+    superseded: &CancellationToken,
 ) -> Result<(Arc<Registers>, Replication), StartError> {
     let HttpListener { spawn, tasks, .. } = listener;
     let clients = peers.client_pool(deps.rng.clone());
@@ -332,7 +332,7 @@ fn connect_replication(
         layouts: peers.layouts.clone(),
         rpc_clients: clients.clone(),
         spawn: spawn.clone(),
-        clock: clock.clone(),
+        clock: startup.clock.clone(),
         rng: deps.rng.clone(),
         tasks: tasks.clone(),
         members: peers.endpoint.membership().members(),
@@ -345,11 +345,12 @@ fn connect_replication(
         layouts: peers.layouts.clone(),
         members: peers.endpoint.membership().members(),
         keys,
-        clock,
+        clock: startup.clock.clone(),
         rng: deps.rng.clone(),
     });
 
-    reporter.start(tasks, clients.clone(), peers.layouts.clone());
+    StartReporter::new(startup, &peers, clients.clone(), superseded.clone())
+        .start(tasks, &registers);
     NoticeSender::start(&peers, clients.clone(), tasks);
     peers.serve(&replication, registers.handler(), clients, tasks);
     replication.maintenance.checks.clone().start_repair(tasks);

@@ -57,6 +57,7 @@ mod sometimes;
 mod spares;
 mod spawn;
 mod stall;
+mod start_reports;
 mod topics;
 mod transfer_limits;
 mod upgrades;

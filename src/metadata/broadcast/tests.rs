@@ -5,7 +5,6 @@ use super::*;
 use crate::testing::{MEMBERS, TestCluster, queue};
 use crate::{Draft, Registers};
 use futures_util::poll;
-use std::time::Duration;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_protocol::layout::changes::LayoutCommand;
 use tertulia_protocol::record::{Kind, RecordState, UserInit, Value};

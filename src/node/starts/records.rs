@@ -31,8 +31,8 @@ pub(crate) struct PeerStarts {
 #[derive(Clone, Copy)]
 struct PeerStart {
     start: NodeStart,
-    /// The start as persisted on disk.
-    durable: Option<NodeStart>,
+    /// The start as last submitted to the store.
+    submitted: Option<NodeStart>,
 }
 
 /// What responds for a node at an address.
@@ -62,7 +62,7 @@ impl PeerStarts {
             let row = store.get(Table::Node, &identity::peer_start_key(node));
             if let Some(row) = row? {
                 let start = identity::read_peer_start(&row)?;
-                entries.insert(node, PeerStart { start, durable: Some(start) });
+                entries.insert(node, PeerStart { start, submitted: Some(start) });
             }
         }
 
@@ -82,6 +82,23 @@ impl PeerStarts {
         })
     }
 
+    /// Takes the commit count and the address of a running peer, and returns whether its start is
+    /// the recorded one. Any other start is ignored, because the peer must query the record before
+    /// it is overwritten (RestoredNodesDoNotVote). Never waits for the disk.
+    pub(super) fn update(&self, node: NodeId, address: &str, start: NodeStart) -> bool {
+        let is_known = self.start_of(node).is_some_and(|known| known.is_same_start(&start));
+        if is_known && self.layouts.current().layout.is_participant(node) {
+            // If the store has no room, the next report tries again.
+            let _ = self.record(node, address, start);
+            self.moves.record_start(node);
+        }
+        is_known
+    }
+
+    fn start_of(&self, node: NodeId) -> Option<NodeStart> {
+        self.entries.lock().get(&node).map(|entry| entry.start)
+    }
+
     /// Checks the requesting process, and records its start if it asks for that and passes. Returns
     /// `None` if the start could not be persisted.
     async fn respond(&self, request: &StartRequest) -> Option<StartResponse> {
@@ -92,9 +109,15 @@ impl PeerStarts {
         if is_found && request.phase == StartPhase::Moving {
             self.moves.record_move(request.node, &request.address);
         }
+
         if is_found && request.is_report {
-            self.record(request).await?;
+            // Persist the start before responding. Otherwise, after this node restarts, the peer's
+            // directory could be replaced by an older copy without being detected.
+            self.record(request.node, &request.address, request.start)?;
+            self.store.barrier().await.ok()?;
             self.moves.record_start(request.node);
+        } else if request.phase == StartPhase::Confirmed {
+            self.update(request.node, &request.address, request.start);
         }
 
         let (addresses, layout) = match request.phase {
@@ -106,7 +129,7 @@ impl PeerStarts {
             addresses,
             layout,
             moves: self.moves.others(),
-            start: self.entries.lock().get(&request.node).map(|entry| entry.start),
+            start: self.start_of(request.node),
             verdict,
         })
     }
@@ -198,57 +221,43 @@ impl PeerStarts {
         }
     }
 
-    /// Records a start and its address, unless a later start is known. Returns `None` if the write
-    /// fails.
-    async fn record(&self, request: &StartRequest) -> Option<()> {
-        let StartRequest { node, address, .. } = request;
-        let entry = {
-            let mut entries = self.entries.lock();
-            let previous = entries.get(node).copied();
-            let start = NodeStart::merge(previous.map(|known| known.start), request.start);
-            if !start.is_same_start(&request.start) {
-                return Some(());
-            }
+    /// Records a start and its address, unless a later start is known. Submits the change to the
+    /// store without waiting for it, and returns `None` if the store has no room.
+    fn record(&self, node: NodeId, address: &str, reported: NodeStart) -> Option<()> {
+        // Hold the lock while submitting, so that the store gets a node's starts in order.
+        let mut entries = self.entries.lock();
+        let entry = entries.entry(node).or_insert(PeerStart { start: reported, submitted: None });
+        entry.start = NodeStart::merge(Some(entry.start), reported);
+        if !entry.start.is_same_start(&reported) {
+            return Some(());
+        }
 
-            let entry = PeerStart { start, durable: previous.and_then(|known| known.durable) };
-            entries.insert(*node, entry);
-            self.addresses.send_if_modified(|known| addresses::set(known, *node, address));
-            entry
-        };
-
-        // Persist the start before responding. Otherwise, after this node restarts, the peer's
-        // directory could be replaced by an older copy without being detected.
-        if entry.durable != Some(entry.start) {
-            self.persist(request, entry).await?;
+        self.addresses.send_if_modified(|known| addresses::set(known, node, address));
+        if entry.submitted != Some(entry.start) {
+            self.submit(node, address, *entry)?;
+            entry.submitted = Some(entry.start);
         }
         Some(())
     }
 
-    /// Makes a peer's start durable. Returns `None` if the write fails.
-    async fn persist(&self, request: &StartRequest, entry: PeerStart) -> Option<()> {
-        let node = request.node;
-        let is_same_start =
-            entry.durable.is_some_and(|durable| durable.is_same_start(&entry.start));
+    /// Submits a peer's start to the store. Returns `None` if the store has no room.
+    fn submit(&self, node: NodeId, address: &str, entry: PeerStart) -> Option<()> {
+        let is_same_start = entry.submitted.is_some_and(|it| it.is_same_start(&entry.start));
 
         // An address never changes while its process runs.
         let mut rows = vec![identity::put_peer_start(node, &entry.start)];
         if !is_same_start {
-            rows.push(identity::put_address(node, &request.address));
+            rows.push(identity::put_address(node, address));
         }
         let bytes = rows.iter().map(|row| row.bytes()).sum();
         let admission = self.store.admit(WriteClass::Reserve, bytes).ok()?;
 
         // If only the commit count changed, use an internal write, which is not reported to
         // peers. Otherwise two idle nodes would report new commits to each other forever.
-        let write = if is_same_start {
-            self.store.submit_internal(admission, rows)
+        if is_same_start {
+            drop(self.store.submit_internal(admission, rows));
         } else {
-            self.store.submit(admission, rows)
-        };
-        write.await.ok()?;
-
-        if let Some(known) = self.entries.lock().get_mut(&node) {
-            known.durable = Some(entry.start);
+            drop(self.store.submit(admission, rows));
         }
         Some(())
     }

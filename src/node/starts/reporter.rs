@@ -1,53 +1,103 @@
 //! Keeps the peers' records of a confirmed start up to date.
+//!
+//! The commit count travels in the polls for changed records, but a poll only updates a start that
+//! the peer has recorded. So this node calls a peer separately if the peer has no such record, or if
+//! a poll fails or is overdue. That is also how a process learns that a later one has superseded
+//! it, since the peers then reject its polls.
 
-use super::{STARTS_CALL, StartPhase, StartRequest, StartResponse};
+use super::{PeerStarts, STARTS_CALL, StartPhase, StartRequest, StartResponse};
 use crate::identity;
+use crate::peers::PeerNetwork;
 use crate::startup::StartupState;
-use futures_util::future::join_all;
-use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tertulia_base::env::Spawn;
 use tertulia_base::ids::NodeId;
-use tertulia_base::limits;
+use tertulia_base::limits::{CHANGES_POLL_INTERVAL, REGISTER_CALL_TIMEOUT};
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
-use tertulia_metadata::Layouts;
+use tertulia_metadata::{Layouts, Registers, StartReport, StartReports};
 use tertulia_net::rpc::{Class, ClientPool};
 use tertulia_protocol::layout::starts::{NodeStart, StartHistory};
 use tertulia_store::{Store, WriteClass};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Reports this node's commit count to its peers, so that they can detect if its data directory is
 /// replaced by an older copy.
-#[derive(Clone)]
 pub(crate) struct StartReporter {
     node: NodeId,
     /// The address that this node advertises.
     address: String,
     start: NodeStart,
-    /// The starts that peers may know about.
+    /// The starts that peers may know about, including this one.
     starts: StartHistory,
+    /// Whether `starts` is durable. No peer may record this start before that.
+    is_persisted: AtomicBool,
     store: Store,
+    layouts: Arc<Layouts>,
+    peer_starts: Arc<PeerStarts>,
+    clients: ClientPool,
+    spawn: Arc<dyn Spawn>,
     /// Cancelled when a later start of this node is detected elsewhere.
     superseded: CancellationToken,
 }
 
+/// Checks this start against each layout version, and reports it if the node votes in that version.
 struct ReportTask {
-    reporter: StartReporter,
-    clients: ClientPool,
-    layouts: Arc<Layouts>,
+    reporter: Arc<StartReporter>,
     version: u64,
-    /// The peers that know of no later start.
-    verified: BTreeSet<NodeId>,
 }
 
 impl Task for ReportTask {
     async fn step(&mut self) -> Step {
-        self.version = self.layouts.current().layout.version;
-        self.reporter.report(&self.clients, &self.layouts, &mut self.verified).await
+        let layouts = &self.reporter.layouts;
+        self.version = layouts.current().layout.version;
+        if layouts.is_data_dir_stale() {
+            self.reporter.request_shutdown();
+            return Step::DONE;
+        }
+        if !layouts.is_voter() || layouts.is_single_node() {
+            return Step::next(Wake::EVENT);
+        }
+
+        if self.reporter.persist_start().await.is_none() {
+            let error = "failed to record this start in the local store";
+            return Step::next(Wake::after(CHANGES_POLL_INTERVAL)).error(Some(error));
+        }
+
+        for peer in layouts.peers() {
+            self.reporter.clone().report_separately(peer);
+        }
+        Step::next(Wake::EVENT)
     }
 
     async fn event(&mut self) {
-        self.layouts.wait_for_newer(self.version).await;
+        self.reporter.layouts.wait_for_newer(self.version).await;
+    }
+}
+
+impl StartReports for StartReporter {
+    fn current(&self) -> StartReport {
+        let start = NodeStart { commit: self.store.last_external_commit(), ..self.start };
+        StartReport { node: self.node, address: self.address.clone(), start }
+    }
+
+    fn receive(&self, report: &StartReport) -> bool {
+        self.peer_starts.update(report.node, &report.address, report.start)
+    }
+
+    fn report_separately(self: Arc<Self>, peer: NodeId) {
+        let is_persisted = self.is_persisted.load(Ordering::Acquire);
+        if !is_persisted || !self.layouts.is_voter() || self.superseded.is_cancelled() {
+            return;
+        }
+
+        // Each report runs on its own, so a slow member delays none to the others. The timeouts of
+        // its calls limit how many run at once.
+        self.spawn.clone().task(Box::pin(async move {
+            if self.query_and_report(peer).await == Some(true) {
+                self.request_shutdown();
+            }
+        }));
     }
 }
 
@@ -55,135 +105,83 @@ impl StartReporter {
     /// Creates a reporter for the current start.
     pub(crate) fn new(
         startup: &StartupState,
-        address: &str,
+        peers: &PeerNetwork,
+        clients: ClientPool,
         superseded: CancellationToken,
     ) -> Self {
+        let mut starts = startup.starts.clone();
+        let is_persisted = starts.contains(&startup.start);
+        if !is_persisted {
+            starts.push(startup.start);
+        }
+
         Self {
             node: startup.identity.node,
-            address: address.to_owned(),
+            address: peers.moves.address().to_owned(),
             start: startup.start,
-            starts: startup.starts.clone(),
+            starts,
+            is_persisted: AtomicBool::new(is_persisted),
             store: startup.store.clone(),
+            layouts: peers.layouts.clone(),
+            peer_starts: peers.starts.clone(),
+            clients,
+            spawn: peers.dialer.spawn.clone(),
             superseded,
         }
     }
 
-    /// Starts reporting, until a later start of this node is detected elsewhere. The task pauses while
-    /// the node is not a voter or is the only member.
-    pub(crate) fn start(self, tasks: &Arc<TaskRunner>, clients: ClientPool, layouts: Arc<Layouts>) {
-        tasks.start("commit_reports", move || ReportTask {
-            reporter: self.clone(),
-            clients: clients.clone(),
-            layouts: layouts.clone(),
-            version: 0,
-            verified: BTreeSet::new(),
-        });
+    /// Starts reporting in the polls of `registers`.
+    pub(crate) fn start(self, tasks: &Arc<TaskRunner>, registers: &Registers) {
+        let reporter = Arc::new(self);
+        registers.carry_start_reports(reporter.clone());
+        tasks.start("start_reports", move || ReportTask { reporter: reporter.clone(), version: 0 });
     }
 
-    /// Reports this start and its commit count to the `verified` peers. The other peers are only
-    /// queried, and become verified unless they know a later start (RestoredNodesDoNotVote).
-    async fn report(
-        &mut self,
-        clients: &ClientPool,
-        layouts: &Layouts,
-        verified: &mut BTreeSet<NodeId>,
-    ) -> Step {
-        if layouts.is_data_dir_stale() {
-            return self.request_shutdown();
+    /// Has `peer` record this start, unless it knows that the data directory is outdated. Returns
+    /// whether it knows that, or `None` if a call fails.
+    async fn query_and_report(&self, peer: NodeId) -> Option<bool> {
+        // A report overwrites the peer's record, so query that first (RestoredNodesDoNotVote).
+        match self.call(peer, false).await?.start {
+            // The query has updated the commit count, as a poll does.
+            Some(known) if known.is_same_start(&self.start) => Some(false),
+            Some(known) if self.starts.is_behind(&known) => Some(true),
+            _ => {
+                let recorded = self.call(peer, true).await?.start?;
+                Some(!recorded.is_same_start(&self.start))
+            }
         }
-        if !layouts.is_voter() || layouts.is_single_node() {
-            return Step::next(Wake::EVENT);
-        }
-        if !self.persist_start().await {
-            let error = "failed to record this start in the local store";
-            return Step::next(Wake::after(limits::COMMIT_REPORT_INTERVAL)).error(Some(error));
-        }
-
-        let current = NodeStart { commit: self.store.last_external_commit(), ..self.start };
-        let started_at = Instant::now();
-        let (known, unverified) = layouts.peers().into_iter().partition(|it| verified.contains(it));
-        let (reports, queries) = tokio::join!(
-            self.call_peers(clients, known, current, true),
-            // A member that was offline when this node started may know that its data is an
-            // older copy.
-            self.call_peers(clients, unverified, current, false),
-        );
-
-        let other_starts = |responses: &[(NodeId, StartResponse)]| -> Vec<NodeStart> {
-            let starts = responses.iter().filter_map(|(_, response)| response.start);
-            starts.filter(|start| !start.is_same_start(&current)).collect()
-        };
-        if !other_starts(&reports).is_empty()
-            || other_starts(&queries).iter().any(|start| self.starts.is_behind(start))
-        {
-            return self.request_shutdown();
-        }
-
-        if !queries.is_empty() {
-            // Report this start to the new responders immediately instead of after the next
-            // interval.
-            verified.extend(queries.into_iter().map(|(peer, _)| peer));
-            return Step::next(Wake::NOW);
-        }
-        Step::next(Wake::after(limits::COMMIT_REPORT_INTERVAL.saturating_sub(started_at.elapsed())))
     }
 
-    /// Sends `start` to `peers`, and returns the responses of those whose layout has this node.
-    async fn call_peers(
-        &self,
-        clients: &ClientPool,
-        peers: Vec<NodeId>,
-        start: NodeStart,
-        is_report: bool,
-    ) -> Vec<(NodeId, StartResponse)> {
-        let address = self.address.clone();
-        let phase = StartPhase::Confirmed;
-        let body = StartRequest { node: self.node, address, start, is_report, phase }.encode();
+    /// Sends this start to `peer`. Returns `None` unless the peer responds and has this node in its
+    /// layout.
+    async fn call(&self, peer: NodeId, is_report: bool) -> Option<StartResponse> {
+        let StartReport { node, address, start } = self.current();
+        let body = StartRequest { node, address, start, is_report, phase: StartPhase::Confirmed };
 
-        // A restored backup goes undetected if it is newer than the last report, so the calls time
-        // out after one interval. A slow member then cannot delay the next report to the others.
-        let call = async |peer| {
-            let client = clients.get(peer);
-            let timeout = limits::COMMIT_REPORT_INTERVAL;
-            let bytes =
-                client.call(Class::Control, STARTS_CALL, body.clone(), timeout).await.ok()?;
-            Some((peer, postcard::from_bytes::<StartResponse>(&bytes).ok()?))
-        };
-
-        let responses = join_all(peers.into_iter().map(call)).await.into_iter().flatten();
-        responses.filter(|(_, response)| response.is_found()).collect()
+        let client = self.clients.get(peer);
+        let result =
+            client.call(Class::Control, STARTS_CALL, body.encode(), REGISTER_CALL_TIMEOUT).await;
+        postcard::from_bytes::<StartResponse>(&result.ok()?).ok().filter(StartResponse::is_found)
     }
 
     /// Signals the node to exit because its data directory is not the latest copy.
-    fn request_shutdown(&self) -> Step {
+    fn request_shutdown(&self) {
         tracing::error!(
             "this node's data directory is outdated: it was restored from an older backup, or another process was started on a copy of it"
         );
         self.superseded.cancel();
-        Step::DONE
     }
 
-    /// Adds the current start to the stored start history, unless it is already there. Returns
-    /// `false` if the write fails.
-    ///
-    /// A start must be durable before it is reported to peers. [`verify_start`](super::verify_start) normally persists
-    /// it, but not on a node that became a member after startup.
-    async fn persist_start(&mut self) -> bool {
-        if self.starts.contains(&self.start) {
-            return true;
+    /// Makes the start history durable. Returns `None` if the write fails.
+    /// [`verify_start`](super::verify_start) has normally done that, but not on a node that became
+    /// a member after startup.
+    async fn persist_start(&self) -> Option<()> {
+        if !self.is_persisted.load(Ordering::Acquire) {
+            let row = identity::put_start_history(&self.starts);
+            let admission = self.store.admit(WriteClass::Reserve, row.bytes()).ok()?;
+            self.store.submit(admission, vec![row]).await.ok()?;
+            self.is_persisted.store(true, Ordering::Release);
         }
-
-        let mut starts = self.starts.clone();
-        starts.push(self.start);
-        let row = identity::put_start_history(&starts);
-        let Ok(admission) = self.store.admit(WriteClass::Reserve, row.bytes()) else {
-            return false;
-        };
-        if self.store.submit(admission, vec![row]).await.is_err() {
-            return false;
-        }
-
-        self.starts = starts;
-        true
+        Some(())
     }
 }

@@ -7,7 +7,7 @@
 //! history, and then reports its new start to them.
 //!
 //! The loss of a commit that no other member knew about goes undetected, so a node reports its
-//! commit count once per second ([`tertulia_base::limits::COMMIT_REPORT_INTERVAL`]).
+//! commit count once per second ([`tertulia_base::limits::CHANGES_POLL_INTERVAL`]).
 
 use serde::{Deserialize, Serialize};
 use tertulia_base::ids::Incarnation;

@@ -98,9 +98,9 @@ def test_outdated_directory_stays_outdated(sandbox):
     victim.thaw()
     victim.admin.expect(201, "PUT", "/v1/queues/later", {})
 
-    # The second report is prepared after the write, and the third after the second has been recorded.
-    reports = 'tertulia_task_runs_total{task="commit_reports"'
-    victim.wait_for_metric(reports, victim.metric_sum(reports) + 3)
+    # One of the two peers gets three of these polls. The second reports the write, and the third follows its response.
+    polls = 'tertulia_task_runs_total{task="metadata_sync"'
+    victim.wait_for_metric(polls, victim.metric_sum(polls) + 5)
     victim.kill()
     copy_directory(backup, victim.data_dir)
 
