@@ -408,6 +408,9 @@ pub const SEGMENT_AGE_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of journal segments that may stay less than a quarter full, because consumers may
 /// soon empty them. The payloads of any further sparse segments are copied together.
 pub const SPARSE_SEGMENTS_MAX: usize = 4;
+/// Maximum number of free journal segments whose disk space a busy store keeps for its next
+/// commits. Any further free segments are returned to the file system.
+pub const SPARE_SEGMENTS_MAX: usize = 4;
 /// A running node shrinks `tables.redb` only while its rows take at most this many bytes, because
 /// reads wait for the compaction.
 pub const ONLINE_COMPACTION_BYTES_MAX: u64 = 8 << 20;

@@ -5,6 +5,10 @@
 //! referenced from the tables, as long as they fill a quarter of their segment. The payloads of
 //! sparser segments are copied together into another segment (`relocator`). A segment without
 //! payloads is free once the checkpoint that records this is durable.
+//!
+//! A commit takes about twice as long if it has to allocate blocks. A busy store therefore keeps
+//! the blocks of a few free segments, the *spares*, and opens those first. Spares are not recorded
+//! in the tables, so startup releases them like any other free segment.
 
 use super::codec::{self, Extent, HEADER_BYTES};
 use super::database::{Rows, definition};
@@ -18,7 +22,7 @@ use super::schema::{position_row, segment_row};
 use super::{RowKey, Table};
 use redb::WriteTransaction;
 use std::collections::{BTreeMap, BTreeSet};
-use tertulia_base::limits::SPARSE_SEGMENTS_MAX;
+use tertulia_base::limits::{SPARE_SEGMENTS_MAX, SPARSE_SEGMENTS_MAX};
 
 /// Maximum number of sparse segments that one checkpoint evacuates, by copying their payloads. A
 /// checkpoint adds at most one sparse segment, so their number shrinks over time.
@@ -35,8 +39,8 @@ pub(super) enum Checkpoint {
     /// for a segment. The tables are brought up to date before such a commit.
     Direct,
     /// The changes of the first open segment, while the second one is being written. Evacuations
-    /// may use `room_bytes` of disk space.
-    SegmentEnd { next_record: u64, room_bytes: u64 },
+    /// may use `room_bytes` of disk space. Only this kind of checkpoint may keep spares.
+    SegmentEnd { next_record: u64, room_bytes: u64, may_keep_spares: bool },
     /// The changes of both open segments, at startup.
     Replay { next_record: u64 },
 }
@@ -55,6 +59,11 @@ pub(super) struct Checkpointer {
     postponed: Option<Postponed>,
     /// The segment that receives copied payloads. It is in `live`.
     target: Option<Target>,
+    /// The free segments that keep their blocks, at most [`SPARE_SEGMENTS_MAX`].
+    spares: BTreeSet<SegmentNumber>,
+    /// Whether the last discard succeeded. A file system without holes can release only the end of
+    /// the file, so it gets no spares, and the lowest free segments are always opened first.
+    can_discard: bool,
     /// Whether the tables have changed since they were last considered for a compaction.
     pub(super) may_need_compaction: bool,
 }
@@ -74,6 +83,8 @@ impl Checkpointer {
             evacuated: BTreeSet::new(),
             postponed: None,
             target: None,
+            spares: BTreeSet::new(),
+            can_discard: false,
             may_need_compaction: true,
         }
     }
@@ -88,7 +99,13 @@ impl Checkpointer {
         self.closed_segments().chain(self.position.open).collect()
     }
 
-    /// Commits `changes` to the tables and releases the disk space of segments that become free.
+    /// Returns the used segments and the spares.
+    fn allocated_segments(&self) -> BTreeSet<SegmentNumber> {
+        &self.used_segments() | &self.spares
+    }
+
+    /// Commits `changes` to the tables, and releases the disk space of the free segments that it
+    /// does not keep as spares.
     pub(super) fn run(
         &mut self,
         rows: &Rows,
@@ -96,9 +113,18 @@ impl Checkpointer {
         kind: Checkpoint,
     ) -> Result<(), redb::Error> {
         let journal = &rows.journal;
+        let keeps_spares = self.can_discard
+            && matches!(kind, Checkpoint::SegmentEnd { may_keep_spares: true, .. });
+        if !keeps_spares {
+            // Release them first, because this checkpoint may need their space.
+            self.release_spares(journal)?;
+        }
+
+        // Copies never go into a spare, where a few bytes would pin all of its blocks.
         let live_before = self.live.clone();
-        let mut used_segments = self.used_segments();
-        let moved = self.relocate(rows, changes, kind, &mut used_segments)?;
+        let mut allocated = self.allocated_segments();
+        let moved = self.relocate(rows, changes, kind, &mut allocated)?;
+        let reusable = if keeps_spares { allocated.clone() } else { BTreeSet::new() };
 
         rows.commit(|transaction| {
             self.put_changes(transaction, journal, changes, &moved)?;
@@ -106,7 +132,7 @@ impl Checkpointer {
             self.live.retain(|_, bytes| *bytes > 0);
             self.evacuated.retain(|segment| self.live.contains_key(segment));
             self.target = self.target.filter(|target| self.live.contains_key(&target.segment));
-            self.advance(kind);
+            self.advance(kind, &reusable);
 
             let mut own_rows = segment_changes(&live_before, &self.live);
             let (key, value) = position_row(&self.position);
@@ -114,12 +140,10 @@ impl Checkpointer {
             mirror::put_rows(transaction, Table::Node, &own_rows)
         })?;
 
-        let freed = &used_segments - &self.used_segments();
-        if !freed.is_empty() {
-            freed.into_iter().for_each(|segment| journal.discard(segment));
-            // Also release the end of the file, and blocks that span two discarded chunks.
-            self.trim(journal)?;
-        }
+        let free = &allocated - &self.used_segments();
+        self.spares = free.intersection(&reusable).copied().take(SPARE_SEGMENTS_MAX).collect();
+        let surplus = &free - &self.spares;
+        self.release(journal, &surplus)?;
 
         metrics::gauge!("tertulia_journal_segments").set(self.used_segments().len() as f64);
         self.may_need_compaction = true;
@@ -148,19 +172,47 @@ impl Checkpointer {
         self.put_rows(transaction, journal, Table::Messages, moved.iter())
     }
 
-    /// Releases the disk space of all free segments.
+    pub(super) fn has_spares(&self) -> bool {
+        !self.spares.is_empty()
+    }
+
+    /// Releases the disk space of the spares, if there are any.
+    pub(super) fn release_spares(&mut self, journal: &Journal) -> std::io::Result<()> {
+        let spares = std::mem::take(&mut self.spares);
+        self.release(journal, &spares)
+    }
+
+    /// Releases the disk space of `segments`, which must be free and not be spares.
+    fn release(
+        &mut self,
+        journal: &Journal,
+        segments: &BTreeSet<SegmentNumber>,
+    ) -> std::io::Result<()> {
+        if segments.is_empty() {
+            return Ok(());
+        }
+
+        for segment in segments {
+            self.can_discard = journal.discard(*segment);
+        }
+
+        // Also release the end of the file, and blocks that span two discarded chunks.
+        self.trim(journal)
+    }
+
+    /// Releases the disk space of all free segments except the spares.
     pub(super) fn trim(&self, journal: &Journal) -> std::io::Result<()> {
-        journal.trim(self.used_segments().into_iter())
+        journal.trim(self.allocated_segments().into_iter())
     }
 
     /// Durably copies the payloads that should not stay where they are, and returns the new values
-    /// of their rows. Adds the segments that receive them to `used_segments`.
+    /// of their rows. Adds the segments that receive them to `allocated`.
     fn relocate(
         &mut self,
         rows: &Rows,
         changes: &Changes,
         kind: Checkpoint,
-        used_segments: &mut BTreeSet<SegmentNumber>,
+        allocated: &mut BTreeSet<SegmentNumber>,
     ) -> std::io::Result<TableChanges> {
         let journal = &rows.journal;
         let messages = changes.get(&Table::Messages);
@@ -175,7 +227,7 @@ impl Checkpointer {
         // Do not evacuate the messages that the changes replace or remove.
         evacuees.retain(|key, _| messages.is_none_or(|messages| !messages.contains_key(key)));
 
-        let mut relocator = Relocator::new(journal, &mut self.target, used_segments);
+        let mut relocator = Relocator::new(journal, &mut self.target, allocated);
         for (key, value) in evacuees.iter().chain(messages.into_iter().flatten()) {
             match value {
                 Some(RowValue::InJournal(extent))
@@ -272,8 +324,8 @@ impl Checkpointer {
     }
 
     /// Advances the journal position, replacing the segments that the checkpoint closes with the
-    /// lowest free ones.
-    fn advance(&mut self, kind: Checkpoint) {
+    /// lowest free ones. Those in `preferred` come first.
+    fn advance(&mut self, kind: Checkpoint, preferred: &BTreeSet<SegmentNumber>) {
         let (next_record, still_open) = match kind {
             Checkpoint::Direct => return,
             Checkpoint::SegmentEnd { next_record, .. } => {
@@ -281,7 +333,10 @@ impl Checkpointer {
             }
             Checkpoint::Replay { next_record } => (next_record, None),
         };
-        let free = (0..SegmentNumber::MAX)
+
+        let others = (0..SegmentNumber::MAX).filter(|segment| !preferred.contains(segment));
+        let candidates = preferred.iter().copied().chain(others);
+        let free = candidates
             .filter(|segment| !self.live.contains_key(segment) && Some(*segment) != still_open);
         let mut open = still_open.into_iter().chain(free);
         self.position.open =

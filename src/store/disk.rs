@@ -398,12 +398,14 @@ impl GuardedFile {
         Ok(())
     }
 
-    /// Frees the blocks of a range. On failure they stay allocated for the next write to that
-    /// range.
-    pub(super) fn discard(&self, offset: u64, len: u64) {
-        if let Err(error) = self.file.discard(offset, len) {
+    /// Frees the blocks of a range, and returns whether that succeeded. On failure they stay
+    /// allocated for the next write to that range.
+    pub(super) fn discard(&self, offset: u64, len: u64) -> bool {
+        let result = self.file.discard(offset, len);
+        if let Err(error) = &result {
             tracing::debug!(%error, "failed to discard part of the journal");
         }
+        result.is_ok()
     }
 
     fn mutate(&self, work: impl FnOnce(&dyn BlockFile) -> io::Result<()>) -> io::Result<()> {

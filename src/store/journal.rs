@@ -4,6 +4,9 @@
 //! Records fill a segment from its start and are numbered consecutively. The tables store the
 //! number of the first unapplied record and the two segments that can contain unapplied records, so
 //! startup reads only those two. All other segments hold only payloads, or are free.
+//!
+//! A segment is not erased before it is reused, so its last record may be followed by leftovers
+//! from an earlier use. Startup ignores them, because their numbers are too low.
 
 use super::OpenError;
 use super::codec::Extent;
@@ -207,11 +210,14 @@ impl Journal {
     }
 
     /// Releases a free segment's disk space in chunks, so that commits can proceed in between.
-    pub(super) fn discard(&self, segment: SegmentNumber) {
+    /// Returns whether that succeeded.
+    pub(super) fn discard(&self, segment: SegmentNumber) -> bool {
+        let mut is_released = true;
         for offset in (0..self.segment_bytes).step_by(DISCARD_BYTES_MAX as usize) {
             let bytes = DISCARD_BYTES_MAX.min(self.segment_bytes - offset);
-            self.file.discard(self.start_of(segment) + offset, bytes);
+            is_released &= self.file.discard(self.start_of(segment) + offset, bytes);
         }
+        is_released
     }
 
     /// Releases the disk space of all segments that are not in `used`, which must be sorted. If the

@@ -38,9 +38,9 @@ pub(super) struct ReclaimStep {
 }
 
 impl ReclaimStep {
-    /// Evacuates up to one segment, and compacts the tables if this is the last step. `is_busy`
-    /// means that a segment has filled up since the previous step. On an error, fails the store
-    /// and returns `None`.
+    /// Releases spare segments that are no longer wanted, evacuates up to one segment, and compacts
+    /// the tables if this is the last step. `is_busy` means that a segment has filled up since the
+    /// previous step. On an error, fails the store and returns `None`.
     pub(super) fn run(
         self,
         shared: &StoreState,
@@ -53,6 +53,14 @@ impl ReclaimStep {
         let is_busy = is_busy || rows.file.is_reading_ahead();
 
         space.refresh(Duration::ZERO);
+        let keeps_spares = is_busy && shared.has_room_for_spares();
+        if !keeps_spares && checkpointer.has_spares() {
+            let result = checkpointer.release_spares(&rows.journal);
+            result.inspect_err(|error| shared.fail(&error.to_string())).ok()?;
+            rows.journal.file.ballast.refill(0);
+            space.refresh(Duration::ZERO);
+        }
+
         // Leave a segment for concurrent commits.
         let room_bytes = space.free_bytes().saturating_sub(rows.journal.segment_bytes);
 

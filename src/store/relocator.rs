@@ -28,7 +28,7 @@ pub(super) struct Target {
 pub(super) struct Relocator<'a> {
     journal: &'a Journal,
     target: &'a mut Option<Target>,
-    /// The segments that are open or hold payloads. New targets are added to it.
+    /// The segments that are open, hold payloads or are spares. New targets are added to it.
     used: &'a mut BTreeSet<SegmentNumber>,
     /// The next record's messages, which fit in `target`, and their size.
     pending: TableChanges,

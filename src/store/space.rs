@@ -193,17 +193,30 @@ impl Space {
     /// Returns whether an operator should be warned about low disk space.
     pub(super) fn is_low(&self) -> bool {
         self.refresh(IDLE_REFRESH_INTERVAL);
-        self.free_bytes()
-            < self
-                .reserve_bytes
-                .saturating_mul(DISK_LOW_FACTOR)
-                .saturating_add(CHECKPOINT_BYTES_MAX + self.index_bytes.load(Ordering::Relaxed))
+        self.free_bytes() < self.low_bytes()
+    }
+
+    /// Returns the free space below which the disk [is low](Self::is_low).
+    fn low_bytes(&self) -> u64 {
+        self.reserve_bytes
+            .saturating_mul(DISK_LOW_FACTOR)
+            .saturating_add(CHECKPOINT_BYTES_MAX + self.index_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns whether the disk is full or nearly full, so that the space of removed messages is
     /// needed immediately.
     pub(super) fn is_nearly_full(&self) -> bool {
-        self.free_bytes() < self.reserved_bytes().saturating_add(2 * CHECKPOINT_BYTES_MAX)
+        self.free_bytes() < self.nearly_full_bytes()
+    }
+
+    /// Returns the free space below which the disk [is nearly full](Self::is_nearly_full).
+    fn nearly_full_bytes(&self) -> u64 {
+        self.reserved_bytes().saturating_add(2 * CHECKPOINT_BYTES_MAX)
+    }
+
+    /// Returns whether the disk would be neither low nor nearly full with `bytes` less free space.
+    pub(super) fn can_spare(&self, bytes: u64) -> bool {
+        self.free_bytes().saturating_sub(bytes) >= self.low_bytes().max(self.nearly_full_bytes())
     }
 
     /// Queries the free space if the last reading is older than `max_age`.
@@ -340,6 +353,17 @@ mod tests {
         assert!(space.is_full());
         tokio::time::advance(Duration::from_millis(1)).await;
         assert!(!space.is_full());
+    }
+
+    #[test]
+    fn spared_bytes_leave_the_disk_neither_low_nor_nearly_full() {
+        // With a small reserve, a disk is nearly full before it is low.
+        let large_reserve = CHECKPOINT_BYTES_MAX;
+        let low_bytes = DISK_LOW_FACTOR * large_reserve + CHECKPOINT_BYTES_MAX;
+        for (reserve, threshold) in [(0, 2 * CHECKPOINT_BYTES_MAX), (large_reserve, low_bytes)] {
+            let (_, space) = space(threshold + 10, reserve);
+            assert_eq!([10, 11].map(|bytes| space.can_spare(bytes)), [true, false]);
+        }
     }
 
     #[test]

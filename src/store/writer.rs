@@ -26,7 +26,7 @@ use std::time::Duration;
 use tertulia_base::env::Spawn;
 use tertulia_base::format::FormatTracker;
 use tertulia_base::limits::{
-    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, MEMTABLE_ROWS_MAX, SEGMENT_AGE_MAX,
+    COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, MEMTABLE_ROWS_MAX, SEGMENT_AGE_MAX, SPARE_SEGMENTS_MAX,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -91,6 +91,11 @@ impl StoreState {
             tracing::error!(reason, "store write failed; the process must exit");
         }
         self.failed.send_replace(true);
+    }
+
+    /// Returns whether so much disk space is free that spare segments cannot make it run low.
+    pub(super) fn has_room_for_spares(&self) -> bool {
+        self.space.can_spare(SPARE_SEGMENTS_MAX as u64 * self.rows.journal.segment_bytes)
     }
 
     /// Runs a checkpoint. If it fails, fails the store and returns `None`.
@@ -322,7 +327,7 @@ impl Writer {
             }
             self.metrics.record_queue(&self.shared.space);
         }
-        if let Err(error) = self.drain_journal().await.and_then(|_| self.shared.rows.close()) {
+        if let Err(error) = self.close().await {
             // All commits are durable, so the next open is only slower.
             tracing::warn!(error, "the store did not close cleanly");
         }
@@ -476,6 +481,7 @@ impl Writer {
         let kind = Checkpoint::SegmentEnd {
             next_record: self.appender.next_record(),
             room_bytes: self.shared.space.free_bytes().saturating_sub(CHECKPOINT_BYTES_MAX),
+            may_keep_spares: self.is_busy && self.shared.has_room_for_spares(),
         };
         let changes = self.shared.rows.freeze();
         self.checkpointer = ready_checkpointer(checkpointer);
@@ -508,6 +514,14 @@ impl Writer {
     async fn drain_journal(&mut self) -> Result<Checkpointer, String> {
         self.rotate_segment().await?;
         self.take_checkpointer().await
+    }
+
+    /// Applies the journal to the tables, releases the spare segments and closes the tables.
+    async fn close(&mut self) -> Result<(), String> {
+        let mut checkpointer = self.drain_journal().await?;
+        let rows = &self.shared.rows;
+        checkpointer.release_spares(&rows.journal).map_err(|error| error.to_string())?;
+        rows.close()
     }
 
     /// Fails the store and all outstanding tickets.
