@@ -95,6 +95,7 @@ struct State {
     fail_sync: bool,
     fail_writes: bool,
     fail_journal_reads: bool,
+    fail_discards: bool,
     /// Number of upcoming reads that will fail.
     reads_to_fail: u64,
     failed_reads: FailedReads,
@@ -110,6 +111,7 @@ struct State {
     operations_left: Option<u64>,
     operations: u64,
     syncs: u64,
+    discards: u64,
     /// The most bytes freed by a single call, for the tables file and for the journal.
     largest_release_bytes: [u64; 2],
 }
@@ -209,6 +211,11 @@ impl FaultDisk {
         self.lock().fail_writes = fail;
     }
 
+    /// Sets whether discards fail, as on a file system without holes. The scratch file is exempt.
+    pub fn fail_discards(&self, fail: bool) {
+        self.lock().fail_discards = fail;
+    }
+
     /// Inspects or damages the scratch file.
     pub fn with_scratch<T>(&self, f: impl FnOnce(&mut Scratch) -> T) -> T {
         f(&mut self.lock().scratch)
@@ -304,6 +311,11 @@ impl FaultDisk {
     /// Returns the number of successful syncs.
     pub fn syncs(&self) -> u64 {
         self.lock().syncs
+    }
+
+    /// Returns the number of discards, not counting those of the scratch file.
+    pub fn discards(&self) -> u64 {
+        self.lock().discards
     }
 
     /// Returns the number of writes, length changes and syncs so far.
@@ -581,7 +593,12 @@ impl BlockFile for FaultFile {
 
     fn discard(&self, offset: u64, len: u64) -> io::Result<()> {
         let mut state = self.0.lock();
+        if state.fail_discards {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+
         let is_power_off = state.count_operation()?;
+        state.discards += 1;
         state.release(self.1, |file| {
             let first = offset as usize;
             let end = file.cached.len().min((offset + len) as usize);

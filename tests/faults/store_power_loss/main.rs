@@ -8,6 +8,7 @@ mod format_level;
 mod reclaim;
 mod reindex;
 mod segments;
+mod spare_segments;
 
 use common::fault_disk::{FaultDisk, SMALL_STORE, Xorshift};
 use std::collections::BTreeMap;

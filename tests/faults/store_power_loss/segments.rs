@@ -12,7 +12,7 @@ use tertulia_store::{RowOp, Store, Table, WriteClass};
 const SEGMENT_BYTES: u64 = SMALL_STORE.segment_bytes;
 
 /// Returns whether a file contains `bytes`.
-fn contains(file: &[u8], bytes: &[u8]) -> bool {
+pub fn contains(file: &[u8], bytes: &[u8]) -> bool {
     file.windows(bytes.len()).any(|it| it == bytes)
 }
 
