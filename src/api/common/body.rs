@@ -87,7 +87,7 @@ fn is_json(content_type: &str) -> bool {
 }
 
 /// Appends a value to a buffer as JSON.
-pub type JsonEncoder<T> = fn(T, &mut Vec<u8>) -> serde_json::Result<()>;
+pub type JsonEncoder<T> = fn(&T, &mut Vec<u8>) -> serde_json::Result<()>;
 
 /// A successful response with a JSON body.
 pub struct JsonResponse<T> {
@@ -162,7 +162,7 @@ impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
         let mut body = Vec::with_capacity(self.payload_bytes + RESPONSE_METADATA_BYTES);
         run_cpu_bound(self.payload_bytes, || {
             let result = match self.encoder {
-                Some(encode) => encode(self.value, &mut body),
+                Some(encode) => encode(&self.value, &mut body),
                 None => serde_json::to_writer(&mut body, &self.value),
             };
             result.expect("response types always serialize");

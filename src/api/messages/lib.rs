@@ -10,8 +10,8 @@
 #![allow(clippy::result_large_err)]
 
 pub mod admin;
+mod json;
 pub mod messages;
 pub mod push;
-mod receive_json;
 pub mod settlements;
 pub mod topic_messages;

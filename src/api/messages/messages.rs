@@ -1,7 +1,7 @@
 //! Sending, receiving, browsing and purging the messages of a queue.
 
 use super::admin::page_response;
-use super::receive_json;
+use super::json;
 use super::settlements::SettlementBatch;
 use poem_openapi::OpenApi;
 use std::time::Duration;
@@ -61,7 +61,9 @@ impl MessageRoutes {
         let results = broker.producer.send(caller, &queue, messages, durability, key).await?;
 
         let response = send_response(results, "queue", &queue)?;
-        Ok(JsonResponse::created(response).header(DISPATCHER_HEADER, dispatcher))
+        Ok(JsonResponse::created(response)
+            .encoder(json::encode)
+            .header(DISPATCHER_HEADER, dispatcher))
     }
 
     /// Send a raw message
@@ -189,7 +191,7 @@ fn receive_response(
     let memory = messages.first().and_then(|message| message.memory.clone());
     let messages = messages.into_iter().map(ReceivedMessage::from_broker).collect();
     JsonResponse::with_messages(ReceiveResponse { messages, settlements }, bytes, memory)
-        .encoder(receive_json::encode)
+        .encoder(json::encode)
 }
 
 /// Builds the response to a batch send, with one result per message. If no message was stored,

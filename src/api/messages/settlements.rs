@@ -1,5 +1,6 @@
 //! Settling leases: acknowledge, extend, release.
 
+use super::json;
 use poem_openapi::OpenApi;
 use tertulia_api_common::auth::Auth;
 use tertulia_api_common::body::{EmptyResponse, JsonBody, JsonResponse};
@@ -100,7 +101,7 @@ pub(super) async fn settle_all(
     let (batch, settlements) = SettlementBatch::parse(body, "")?;
     let statuses = auth.app.broker.settler.settle(&auth.caller, source, settlements).await?;
     let (response, unresolved) = batch.into_response(statuses, source);
-    unresolved.map_or_else(|| Ok(JsonResponse::ok(response)), Err)
+    unresolved.map_or_else(|| Ok(JsonResponse::ok(response).encoder(json::encode)), Err)
 }
 
 /// The items of a settlement request, each with the result of its validation.

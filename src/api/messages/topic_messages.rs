@@ -1,6 +1,7 @@
 //! Publishing to topics, and receiving and settling messages through subscriptions.
 
 use super::admin::{message_response, page_response, search_in};
+use super::json;
 use super::messages::{purge_response, receive_from, send_response};
 use super::settlements::{extend_one, force_release, settle_all, settle_one};
 use poem_openapi::OpenApi;
@@ -82,7 +83,9 @@ impl TopicMessageRoutes {
             .await?;
 
         let response = publish_response(results, &topic)?;
-        Ok(JsonResponse::created(response).header(DISPATCHER_HEADER, dispatcher))
+        Ok(JsonResponse::created(response)
+            .encoder(json::encode)
+            .header(DISPATCHER_HEADER, dispatcher))
     }
 
     /// Publish a raw message
