@@ -33,30 +33,54 @@ impl Deref for Pattern {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Time(pub u64);
 
-impl fmt::Display for Time {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nanos = i128::from(self.0) * 1_000_000;
+/// The text of a [`Time`], with zeros in place of its digits.
+const TIME_TEMPLATE: [u8; 24] = *b"0000-00-00T00:00:00.000Z";
+
+impl Time {
+    /// Writes the text into `buffer`. Each received message has three times, and `write!` would
+    /// take ten times as long.
+    #[inline]
+    fn format(self, buffer: &mut [u8; TIME_TEMPLATE.len()]) -> &str {
         // Timestamps after the year 9999 are clamped to its last day.
         let max_date = OffsetDateTime::new_utc(time::Date::MAX, time::Time::MIDNIGHT);
-        let datetime = OffsetDateTime::from_unix_timestamp_nanos(nanos).unwrap_or(max_date);
+        let seconds = (self.0 / 1_000).cast_signed();
+        let (datetime, ms) = match OffsetDateTime::from_unix_timestamp(seconds) {
+            Ok(datetime) => (datetime, self.0 % 1_000),
+            Err(_) => (max_date, 0),
+        };
+        let (year, month, day) = datetime.to_calendar_date();
 
-        write!(
-            f,
-            "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}.{:03}Z",
-            datetime.year(),
-            u8::from(datetime.month()),
-            datetime.day(),
-            datetime.hour(),
-            datetime.minute(),
-            datetime.second(),
-            datetime.millisecond()
-        )
+        *buffer = TIME_TEMPLATE;
+        write_digits(year.unsigned_abs().into(), &mut buffer[..4]);
+        write_digits(u8::from(month).into(), &mut buffer[5..7]);
+        write_digits(day.into(), &mut buffer[8..10]);
+        write_digits(datetime.hour().into(), &mut buffer[11..13]);
+        write_digits(datetime.minute().into(), &mut buffer[14..16]);
+        write_digits(datetime.second().into(), &mut buffer[17..19]);
+        write_digits(ms, &mut buffer[20..23]);
+
+        std::str::from_utf8(buffer).expect("digits are ASCII")
+    }
+}
+
+/// Fills `digits` with a decimal number, padded with zeros.
+#[inline]
+fn write_digits(mut number: u64, digits: &mut [u8]) {
+    for digit in digits.iter_mut().rev() {
+        *digit = b'0' + (number % 10) as u8;
+        number /= 10;
+    }
+}
+
+impl fmt::Display for Time {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.format(&mut Default::default()))
     }
 }
 
 impl Serialize for Time {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
+        serializer.serialize_str(self.format(&mut Default::default()))
     }
 }
 
@@ -170,6 +194,23 @@ impl<'de> Deserialize<'de> for Secret {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use proptest::prelude::*;
+
+    /// The last millisecond of the year 9999.
+    const LAST_MS: u64 = 253_402_300_799_999;
+
+    proptest! {
+        #[test]
+        fn times_equal_those_of_the_time_crate(ms in 0..=LAST_MS) {
+            let format = format_description!(
+                "[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z"
+            );
+            let nanos = i128::from(ms) * 1_000_000;
+            let datetime = OffsetDateTime::from_unix_timestamp_nanos(nanos).unwrap();
+
+            prop_assert_eq!(Time(ms).to_string(), datetime.format(format).unwrap());
+        }
+    }
 
     #[test]
     fn times_are_utc_with_milliseconds() {
@@ -178,6 +219,8 @@ mod tests {
         assert_eq!(time, Time(1_767_323_045_678));
         assert_eq!(time.to_string(), text);
         assert_eq!(Time(0).to_string(), "1970-01-01T00:00:00.000Z");
+        assert_eq!(Time(LAST_MS).to_string(), "9999-12-31T23:59:59.999Z");
+        assert_eq!(Time(LAST_MS + 1).to_string(), "9999-12-31T00:00:00.000Z");
         assert_eq!(Time(u64::MAX).to_string(), "9999-12-31T00:00:00.000Z");
         let with_offset: Time = serde_json::from_str("\"2026-01-02T04:04:05.678+01:00\"").unwrap();
         assert_eq!(with_offset, time);
