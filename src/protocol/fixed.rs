@@ -117,20 +117,54 @@ macro_rules! fixed_newtypes {
 }
 pub(crate) use fixed_newtypes;
 
-macro_rules! encode_scalars {
-    ($($scalar:ty),+) => {$(
-        impl Encode for $scalar {
-            fn write_to(&self, out: &mut Vec<u8>) {
-                let mut buffer = [0; 10];
-                let bytes = postcard::to_slice(self, &mut buffer).expect("a varint has at most 10 bytes");
-                // Most scalars take one byte, which is not worth a call to `memcpy`.
-                match bytes {
-                    [byte] => out.push(*byte),
-                    bytes => out.extend_from_slice(bytes),
-                }
-            }
+impl Encode for bool {
+    fn write_to(&self, out: &mut Vec<u8>) {
+        out.push(u8::from(*self));
+    }
+}
+
+impl Encode for u8 {
+    fn write_to(&self, out: &mut Vec<u8>) {
+        out.push(*self);
+    }
+}
+
+/// A varint: seven bits per byte, lowest first. The high bit is set in all bytes but the last.
+impl Encode for u64 {
+    #[inline]
+    fn write_to(&self, out: &mut Vec<u8>) {
+        let mut rest = *self;
+        while rest >= 0x80 {
+            out.push(rest.to_le_bytes()[0] | 0x80);
+            rest >>= 7;
         }
-    )+};
+        out.push(rest.to_le_bytes()[0]);
+    }
+}
+
+impl Encode for u16 {
+    fn write_to(&self, out: &mut Vec<u8>) {
+        u64::from(*self).write_to(out);
+    }
+}
+
+impl Encode for u32 {
+    fn write_to(&self, out: &mut Vec<u8>) {
+        u64::from(*self).write_to(out);
+    }
+}
+
+impl Encode for usize {
+    fn write_to(&self, out: &mut Vec<u8>) {
+        (*self as u64).write_to(out);
+    }
+}
+
+/// The zigzag encoding moves the sign to the lowest bit, so that small negative numbers are short.
+impl Encode for i64 {
+    fn write_to(&self, out: &mut Vec<u8>) {
+        ((*self << 1) ^ (*self >> 63)).cast_unsigned().write_to(out);
+    }
 }
 
 macro_rules! decode_with_postcard {
@@ -145,7 +179,6 @@ macro_rules! decode_with_postcard {
     )+};
 }
 
-encode_scalars!(bool, u8, u16, u32, u64, usize, i64);
 decode_with_postcard!(bool, u8, u32, u64, usize, i64, String, InlineStr, Bytes);
 fixed_newtypes!(Generation, Incarnation, LinkId, NodeId, SubscriptionId, UserId);
 fixed_struct!(Encode + Decode for Hlc { wall_ms, logical, node });

@@ -12,6 +12,7 @@ use crate::layout::versions::{LayoutInit, LayoutMember};
 use crate::message::envelope::DeadLetterReason;
 use crate::op::{Seal, SealScope};
 use crate::stream::{MessageId, ReaderFilter, SubscriptionSetInit};
+use proptest::prelude::*;
 
 const SEQUENCED: Dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(2), seq: 3 };
 const KEYED: Dot = Dot::Keyed(KeyedId([6; 16]));
@@ -19,6 +20,19 @@ const READER: SubscriptionId = SubscriptionId([3; 16]);
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+proptest! {
+    #[test]
+    fn scalars_have_the_encoding_of_postcard(bits in any::<u64>(), shift in 0..64_u32) {
+        let number = bits >> shift;
+        let small = (number == 1, number as u8, number as u16);
+        let large = (number as u32, number as usize, number);
+        let signed = (bits.cast_signed() >> shift, i64::MIN, i64::MAX);
+
+        let expected = postcard::to_stdvec(&(small, large, signed)).unwrap();
+        prop_assert_eq!(encode(&[&small, &large, &signed], 0), expected);
+    }
 }
 
 #[test]
