@@ -38,8 +38,13 @@ impl DotSet {
     pub fn insert(&mut self, dot: Dot) -> bool {
         match (dot.origin(), dot) {
             // Sequence numbers start at 1.
-            (Some((origin, seq)), _) if seq == 0 || self.is_retired(origin) => false,
-            (Some((origin, seq)), _) => self.numbered.entry(origin).or_default().insert(seq),
+            (Some((_, 0)), _) => false,
+            (Some((origin, seq)), _) => match self.numbered.get_mut(&origin) {
+                Some(set) => !set.is_all() && set.insert(seq),
+                None => {
+                    !self.is_retired(origin) && self.numbered.entry(origin).or_default().insert(seq)
+                }
+            },
             (None, Dot::Keyed(id)) => self.keyed.insert(id),
             (None, _) => false,
         }
@@ -65,10 +70,11 @@ impl DotSet {
     /// Returns whether the set contains `dot`.
     pub fn contains(&self, dot: Dot) -> bool {
         match (dot.origin(), dot) {
-            (Some((origin, seq)), _) => {
-                self.numbered.get(&origin).is_some_and(|set| set.contains(seq))
-                    || self.is_retired(origin)
-            }
+            // Only an origin without an entry can have been retired by a later incarnation.
+            (Some((origin, seq)), _) => match self.numbered.get(&origin) {
+                Some(set) => set.contains(seq) || set.is_all(),
+                None => self.is_retired(origin),
+            },
             (None, Dot::Keyed(id)) => self.keyed.contains(&id),
             (None, _) => false,
         }

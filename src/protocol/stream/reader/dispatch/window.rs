@@ -164,9 +164,13 @@ impl Window {
             }
             return;
         }
-        self.remove(position);
+
+        if self.indexed.contains(&position) {
+            self.remove(position);
+        }
         self.bytes += payload_bytes(payload.as_ref());
-        self.ready.insert(position, payload);
+        self.bytes -= payload_bytes(self.ready.insert(position, payload).flatten().as_ref());
+
         if self.ready.len() > self.capacity
             && let Some((position, payload)) = self.ready.pop_last()
         {

@@ -49,7 +49,8 @@ impl<'a> Ballot<'a> {
         has_payload: bool,
         reported: Failures,
     ) -> LeaseVote {
-        let vote = self.decide(position, has_payload, reported);
+        let last = self.reader.leases.attempt(position.1);
+        let vote = self.decide(position, last, has_payload, reported);
         let LeaseVote::Granted { receive_count, failure_count, mut first_received_ms } = vote
         else {
             return vote;
@@ -59,7 +60,8 @@ impl<'a> Ballot<'a> {
             first_received_ms = self.wall_ms;
         }
         let history = DeliveryHistory { receive_count, failure_count, first_received_ms };
-        self.granted.push(self.new_attempt(position, history));
+        let attempt = self.new_attempt(position, last, history);
+        self.granted.push(attempt);
         LeaseVote::Granted { receive_count, failure_count, first_received_ms }
     }
 
@@ -74,7 +76,13 @@ impl<'a> Ballot<'a> {
         self.granted
     }
 
-    fn decide(&self, position: Position, has_payload: bool, reported: Failures) -> LeaseVote {
+    fn decide(
+        &self,
+        position: Position,
+        last: Option<&Attempt>,
+        has_payload: bool,
+        reported: Failures,
+    ) -> LeaseVote {
         let Self { op, now_ms, .. } = *self;
         let leases = &self.reader.leases;
         if self.is_superfluous {
@@ -87,7 +95,6 @@ impl<'a> Ballot<'a> {
             return LeaseVote::LowBallot { max_rejected: op.counter };
         }
 
-        let last = leases.attempt(position.1);
         let is_retry = last.is_some_and(|last| {
             last.requester == op.requester
                 && (last.counter == op.counter || !rule_on(Rule::NoDuplicateGrants))
@@ -189,10 +196,14 @@ impl<'a> Ballot<'a> {
         }
     }
 
-    fn new_attempt(&self, position: Position, history: DeliveryHistory) -> Attempt {
+    fn new_attempt(
+        &self,
+        position: Position,
+        last: Option<&Attempt>,
+        history: DeliveryHistory,
+    ) -> Attempt {
         let Self { reader, op, now_ms, wall_ms, .. } = *self;
         let DeliveryHistory { receive_count, failure_count, first_received_ms } = history;
-        let last = reader.leases.attempt(position.1);
 
         let dead_letter = |reason| {
             Some(DeadLetterRecord {
