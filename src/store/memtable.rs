@@ -9,6 +9,9 @@ use std::sync::Arc;
 use tertulia_base::inline::RowBytes;
 use tertulia_base::spliced::Spliced;
 
+/// The number of rows that fit in one node of a `BTreeMap`.
+const NODE_ROWS_MAX: usize = 11;
+
 /// A row's new value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RowValue {
@@ -47,8 +50,15 @@ pub(super) fn inline_payloads(changes: &mut Changes) {
 /// Moves the rows of `later` into `earlier`. For the same key, `later` wins.
 pub(super) fn merge_into(earlier: &mut Changes, later: &mut Changes) {
     for (table, rows) in later.iter_mut().filter(|(_, rows)| !rows.is_empty()) {
+        let merged = earlier.entry(*table).or_default();
+
         // Popping leaves the map its root node, so that the next small commit allocates nothing.
-        earlier.entry(*table).or_default().extend(std::iter::from_fn(|| rows.pop_first()));
+        // But it would rebalance a larger map after each row.
+        if rows.len() <= NODE_ROWS_MAX {
+            merged.extend(std::iter::from_fn(|| rows.pop_first()));
+        } else {
+            merged.extend(std::mem::take(rows));
+        }
     }
 }
 
