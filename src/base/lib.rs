@@ -34,6 +34,7 @@ pub mod rng;
 pub mod rules;
 pub mod scheduler;
 pub mod shares;
+pub mod simd_base64;
 #[cfg(any(test, feature = "checks"))]
 pub mod sizes;
 pub mod spliced;

@@ -7,12 +7,12 @@ use super::keys::{self, KeySet, Keys};
 use super::secret::SecretId;
 use aes_gcm::Aes256Gcm;
 use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits::RECEIPT_CHARS_MAX;
 use tertulia_base::rng::Rng;
+use tertulia_base::simd_base64::URL_SAFE_NO_PAD;
 
 const FORMAT: u8 = 1;
 /// Domain separation label. Data encrypted for another purpose cannot be decrypted as a receipt.

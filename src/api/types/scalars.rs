@@ -2,7 +2,6 @@
 //! and from a JSON string.
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -10,6 +9,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::ops::Deref;
 use tertulia_base::names::NamePattern;
+use tertulia_base::simd_base64::STANDARD;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use time::macros::format_description;
