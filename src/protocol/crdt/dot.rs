@@ -8,7 +8,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use siphasher::sip128::{Hasher128 as _, SipHasher24};
 use std::fmt;
+use std::hash::Hasher as _;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, UserId};
 use tertulia_base::rules::{Rule, rule_on};
@@ -214,8 +216,7 @@ impl Dot {
 
     /// Returns a hash of the stream and the dot, in the layout of a random UUID (RFC 9562).
     pub fn uuid(self, stream: Generation) -> [u8; 16] {
-        let hash = Sha256::new().chain_update(b"tertulia/1 uuid").chain_update(stream.0);
-        let mut id = truncate_hash(hash.chain_update(self.to_bytes()));
+        let mut id = hash_in_stream(stream, b"tertulia/1 uuid", &self.to_bytes());
         id[6] = (id[6] & 0x0f) | 0x40;
         id[8] = (id[8] & 0x3f) | 0x80;
         id
@@ -255,6 +256,18 @@ impl Dot {
     pub fn to_bytes(&self) -> Vec<u8> {
         encode(&[self], DOT_BYTES)
     }
+}
+
+/// Returns the 128-bit SipHash-2-4 of a label and an id, with the stream's generation as the key.
+/// Generations are random and clients do not see them, so a client cannot predict the result.
+///
+/// It is much cheaper than SHA-256, but resists collisions only while the key is unknown. So use it
+/// only for ids that the broker has assigned, never for data that a client chooses.
+pub(crate) fn hash_in_stream(stream: Generation, label: &[u8], id: &[u8]) -> [u8; 16] {
+    let mut hasher = SipHasher24::new_with_key(&stream.0);
+    hasher.write(label);
+    hasher.write(id);
+    hasher.finish128().as_bytes()
 }
 
 fn truncate_hash(hash: Sha256) -> [u8; 16] {

@@ -43,14 +43,14 @@ fn derived_ids_match_golden_values() {
     assert_eq!(key(SendKey::Dedup("k")), "1362555955c8aa348f618b2f4bc60c81");
     assert_eq!(key(SendKey::Shared("k", None)), "e7a452bd2f610bd3556240dbf332353d");
     assert_eq!(key(SendKey::Shared("k", Some("g"))), "c1100514583d42e464ebe3d8be25b677");
-    assert_eq!(hex(&SEQUENCED.uuid(stream)), "7f7d5d4256bc4609b987d4a8d731a229");
+    assert_eq!(hex(&SEQUENCED.uuid(stream)), "fcbbb8983af24188a20a454ee03a9c2c");
     let window = DedupWindow::new(DedupKey([4; 16]), 25, 10);
     assert_eq!(hex(&window.message_id(&[8; 32]).0), "677c8a36e295f7d846833b88d1a7cb78");
     let copy = KEYED.derive_copy(LinkId([9; 16]), 2).key().unwrap();
     assert_eq!(hex(&copy.0), "86558c1dccb7ac8eb6a464efc0c86161");
     assert_eq!(hex(&KEYED.moved_id(stream, 2).0), "adff218f228dab6c0f05941ee2a9bb62");
     let id = MessageId::At((Hlc { wall_ms: 4, logical: 5, node: NodeId(1) }, SEQUENCED));
-    assert_eq!(id.to_text(stream), "AAECAwQFAfWEVpA");
+    assert_eq!(id.to_text(stream), "AAECAwQFAQ000Vs");
 }
 
 #[test]

@@ -1,12 +1,11 @@
 //! Message ids as exposed to clients.
 
 use super::Position;
-use crate::crdt::dot::Dot;
+use crate::crdt::dot::{Dot, hash_in_stream};
 use crate::fixed::{Decode as _, encode};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::Generation;
 
@@ -43,7 +42,7 @@ impl MessageId {
     /// rejects an altered timestamp, which would make the payload appear to be lost.
     pub fn to_text(self, stream: Generation) -> String {
         let mut bytes = self.to_bytes();
-        let hash = Sha256::new().chain_update(stream.0).chain_update(&bytes).finalize();
+        let hash = hash_in_stream(stream, b"tertulia/1 id", &bytes);
         bytes.extend(&hash[..CHECKSUM_BYTES]);
         URL_SAFE_NO_PAD.encode(bytes)
     }
