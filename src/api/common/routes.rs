@@ -18,60 +18,71 @@ pub struct MatchedPath {
     pub operation: Option<&'static Operation>,
 }
 
-/// A path template and its operations.
-struct Template {
-    path: &'static str,
-    /// The text before, between and after the parameters.
-    literals: Vec<&'static str>,
+/// A node in the tree of path templates, which has one level per segment.
+#[derive(Default)]
+struct Node {
+    literals: Vec<(&'static str, Node)>,
+    /// The child for a parameter, which matches one non-empty segment.
+    parameter: Option<Box<Node>>,
+    /// The template that ends here, if any.
+    template: Option<&'static str>,
     operations: Vec<&'static Operation>,
 }
 
-/// The templates, indexed by segment count so that each request scans only a few. Within each
-/// group, templates without parameters come first.
-static TEMPLATES: LazyLock<Vec<Vec<Template>>> = LazyLock::new(|| {
-    let mut by_segments: Vec<Vec<Template>> = Vec::new();
-    let paths = OPERATIONS.iter().map(|operation| operation.path);
-    let legacy_routes = legacy::MOM_OPERATIONS.iter().map(|op| op.path);
-    for path in EXTRA_PATHS.iter().copied().chain(paths).chain(legacy_routes) {
-        let index = segment_count(path);
-        by_segments.resize_with(by_segments.len().max(index + 1), Vec::new);
-        if by_segments[index].iter().all(|template| template.path != path) {
-            let operations = OPERATIONS.iter().filter(|op| op.path == path).collect();
-            by_segments[index].push(Template {
-                path,
-                literals: path.split(['{', '}']).step_by(2).collect(),
-                operations,
-            });
-        }
+static ROOT: LazyLock<Node> = LazyLock::new(|| {
+    let mut root = Node::default();
+    for template in templates() {
+        let node = template.split('/').skip(1).fold(&mut root, Node::child);
+        node.template = Some(template);
+        node.operations = OPERATIONS.iter().filter(|op| op.path == template).collect();
     }
-    for templates in &mut by_segments {
-        templates.sort_by_key(|template| template.literals.len() > 1);
-    }
-    by_segments
+    root
 });
 
-fn segment_count(path: &str) -> usize {
-    path.bytes().filter(|byte| *byte == b'/').count()
+/// Returns all path templates, some of them repeatedly. Those of the REST API come first, because
+/// the children of a node are searched in this order.
+fn templates() -> impl Iterator<Item = &'static str> {
+    let paths = OPERATIONS.iter().map(|op| op.path);
+    let legacy_paths = legacy::MOM_OPERATIONS.iter().map(|op| op.path);
+    paths.chain(EXTRA_PATHS.iter().copied()).chain(legacy_paths)
 }
 
-/// Returns whether `path` matches `template`. A parameter matches one non-empty segment.
-fn matches_template(template: &Template, path: &str) -> bool {
-    let Some((first, others)) = template.literals.split_first() else { return false };
-    let Some(rest) = path.strip_prefix(first) else { return false };
-    let rest = others.iter().try_fold(rest, |rest, literal| {
-        let end = rest.bytes().position(|byte| byte == b'/').unwrap_or(rest.len());
-        rest[end..].strip_prefix(literal).filter(|_| end > 0)
-    });
-    rest == Some("")
+impl Node {
+    /// Returns the child for a segment of a template, and adds it if necessary.
+    fn child(&mut self, segment: &'static str) -> &mut Self {
+        if segment.starts_with('{') {
+            return self.parameter.get_or_insert_default().as_mut();
+        }
+
+        let position = self.literals.iter().position(|(literal, _)| *literal == segment);
+        let index = position.unwrap_or(self.literals.len());
+        if position.is_none() {
+            self.literals.push((segment, Self::default()));
+        }
+        &mut self.literals[index].1
+    }
+
+    /// Returns the node of the template that matches the rest of a path. A literal takes precedence
+    /// over a parameter.
+    fn find(&self, path: &str) -> Option<&Self> {
+        let Some(path) = path.strip_prefix('/') else {
+            return (path.is_empty() && self.template.is_some()).then_some(self);
+        };
+        let length = path.bytes().position(|byte| byte == b'/').unwrap_or(path.len());
+        let (segment, rest) = path.split_at(length);
+
+        let literal = self.literals.iter().find(|(literal, _)| *literal == segment);
+        let parameter = self.parameter.as_deref().filter(|_| !segment.is_empty());
+        literal.and_then(|(_, child)| child.find(rest)).or_else(|| parameter?.find(rest))
+    }
 }
 
 /// Returns the route that matches a request. A HEAD request is routed like a GET request.
 pub fn route(method: &str, path: &str) -> Option<MatchedPath> {
-    let template =
-        TEMPLATES.get(segment_count(path))?.iter().find(|t| matches_template(t, path))?;
+    let node = ROOT.find(path)?;
     let method = if method == "HEAD" { "GET" } else { method };
-    let operation = template.operations.iter().copied().find(|op| op.method == method);
-    Some(MatchedPath { template: template.path, operation })
+    let operation = node.operations.iter().copied().find(|op| op.method == method);
+    Some(MatchedPath { template: node.template?, operation })
 }
 
 /// Returns the decoded value of the path parameter at the zero-based `index`. `path` must match
@@ -121,5 +132,24 @@ mod tests {
         assert_eq!(parameter("/a/{b}/c/{d}", "/a/x/c/%2A%c3%b1", 1).unwrap(), "*ñ");
         assert_eq!(["%e8", "%4", "%zz"].map(percent_decode), [None, None, None]);
         assert_eq!(allowed_methods("/docs/"), "GET, HEAD");
+    }
+
+    #[test]
+    fn every_template_matches_its_own_paths() {
+        for template in templates() {
+            let path = template.replace(['{', '}'], "~");
+            assert_eq!(route("GET", &path).unwrap().template, template);
+        }
+    }
+
+    #[test]
+    fn parameter_matches_if_the_literal_leads_to_no_template() {
+        let template = |path| route("GET", path).map(|matched| matched.template);
+        assert_eq!(template("/v1/users/me/sessions"), Some("/v1/users/{username}/sessions"));
+        assert_eq!(template("/console/vendor"), Some("/console/{file}"));
+
+        for path in ["", "*", "v1", "//", "/v1//", "/console", "/v1/backup", "/v1/users/me/"] {
+            assert_eq!(template(path), None, "{path}");
+        }
     }
 }

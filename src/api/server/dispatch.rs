@@ -8,7 +8,7 @@ use poem::error::MethodNotAllowedError;
 use poem::http::Method;
 use poem::{EndpointExt as _, Request, Response, Route, get};
 use poem_openapi::OpenApi as _;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::LazyLock;
 use tertulia_api_common::operations::{OPERATIONS, Operation};
 use tertulia_api_common::routes::MatchedPath;
@@ -20,7 +20,8 @@ use tertulia_api_rest::{legacy, resources};
 /// The table of all handlers. Handlers are stateless: each request carries a reference to its
 /// node's state.
 pub(super) struct HandlerTable {
-    by_operation: BTreeMap<&'static str, BoxEndpoint<'static>>,
+    /// The handlers in the order of the operations table.
+    by_operation: Vec<BoxEndpoint<'static>>,
     /// Serves the console's files, the documentation, the legacy MOM routes and the WebSocket.
     fallback: BoxEndpoint<'static>,
 }
@@ -38,7 +39,7 @@ impl HandlerTable {
                 let method = Method::from_bytes(op.method.as_bytes()).ok();
                 let path_handlers = routes.get_mut(&to_indexed_template(op.path)).zip(method);
                 let handler = path_handlers.and_then(|(handlers, method)| handlers.remove(&method));
-                (op.id, handler.unwrap_or_else(|| panic!("operation `{}` has no handler", op.id)))
+                handler.unwrap_or_else(|| panic!("operation `{}` has no handler", op.id))
             };
 
             let pages = index::routes(docs::routes(console::routes(Route::new())));
@@ -59,7 +60,8 @@ impl HandlerTable {
         request: Request,
         route: Option<MatchedPath>,
     ) -> HandlerFuture {
-        let Some(handler) = route.and_then(|it| self.by_operation.get(it.operation?.id)) else {
+        let index = route.and_then(|route| OPERATIONS.element_offset(route.operation?));
+        let Some(handler) = index.and_then(|index| self.by_operation.get(index)) else {
             if route.is_some_and(|route| OPERATIONS.iter().any(|op| op.path == route.template)) {
                 return std::future::ready(Err(MethodNotAllowedError.into())).boxed();
             }
