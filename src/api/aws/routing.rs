@@ -14,12 +14,13 @@ use poem::http::Method;
 use poem::{Request, Response};
 use std::sync::OnceLock;
 use tertulia_api_common::aws::{AwsAction, AwsRequest, Protocol, Service, TARGET, json_target};
+use tertulia_api_httpd::uri::segments;
 use tertulia_base::env::run_cpu_bound;
 
 /// Returns `None` unless the request is signed, names an SQS action or has a queue URL's path.
 pub fn recognize(request: &Request) -> Option<AwsRequest> {
     let target = sqs_target(request);
-    let is_queue_url = request.uri().path().split('/').nth(1) == Some(ACCOUNT_ID);
+    let is_queue_url = segments(request.uri().path()).nth(1) == Some(ACCOUNT_ID.as_bytes());
     let claimed = match target {
         Some(_) => None,
         None if is_queue_url || is_signed(request) => claimed_service(request),

@@ -126,7 +126,7 @@ pub(crate) fn is_signed(request: &Request) -> bool {
 }
 
 fn is_presigned(request: &Request) -> bool {
-    let query = request.uri().query().unwrap_or_default();
+    let Some(query) = request.uri().query() else { return false };
     query.split('&').any(|parameter| parameter.starts_with("X-Amz-Algorithm="))
 }
 

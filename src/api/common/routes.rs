@@ -4,7 +4,7 @@ use super::operations::{EXTRA_PATHS, OPERATIONS, Operation};
 use crate::legacy;
 use std::borrow::Cow;
 use std::sync::LazyLock;
-use tertulia_api_httpd::uri::percent_decode;
+use tertulia_api_httpd::uri::{percent_decode, segments};
 
 /// The WebSocket path, which is not in the OpenAPI document because OpenAPI cannot describe it.
 pub const WEBSOCKET_PATH: &str = "/v1/connect";
@@ -88,8 +88,9 @@ pub fn route(method: &str, path: &str) -> Option<MatchedPath> {
 /// Returns the decoded value of the path parameter at the zero-based `index`. `path` must match
 /// `template`.
 pub fn parameter<'a>(template: &str, path: &'a str, index: usize) -> Option<Cow<'a, str>> {
-    let pairs = template.split('/').zip(path.split('/'));
-    percent_decode(pairs.filter(|(expected, _)| expected.starts_with('{')).nth(index)?.1)
+    let pairs = segments(template).zip(segments(path));
+    let (_, value) = pairs.filter(|(expected, _)| expected.starts_with(b"{")).nth(index)?;
+    percent_decode(std::str::from_utf8(value).ok()?)
 }
 
 /// Returns the methods that a template supports, formatted for the `Allow` header.

@@ -333,11 +333,12 @@ pub(super) fn request_id(rng: &dyn Rng, request: &Request) -> String {
 
 /// Returns a problem if the path has an empty segment or one that does not decode to UTF-8.
 fn check_path(path: &str, route: Option<MatchedPath>) -> Option<Problem> {
-    let invalid_index = path.split('/').position(|segment| percent_decode(segment).is_none());
-    if invalid_index.is_none() && !path.contains("//") {
+    // No escape or character can span a slash, so the path decodes if all its segments do.
+    if percent_decode(path).is_some() && !path.contains("//") {
         return None;
     }
 
+    let invalid_index = path.split('/').position(|segment| percent_decode(segment).is_none());
     let parameter =
         invalid_index.zip(route).and_then(|(index, route)| route.template.split('/').nth(index));
     let name = parameter.and_then(|name| name.strip_prefix('{')?.strip_suffix('}'));
