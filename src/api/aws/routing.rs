@@ -42,7 +42,7 @@ pub fn recognize(request: &Request) -> Option<AwsRequest> {
 }
 
 fn sqs_target(request: &Request) -> Option<&str> {
-    request.header(TARGET)?.strip_prefix("AmazonSQS.")
+    request.headers().get(TARGET)?.to_str().ok()?.strip_prefix("AmazonSQS.")
 }
 
 /// Other methods are not expected to have an effect, so a proxy may repeat them.

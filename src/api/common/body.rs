@@ -74,6 +74,10 @@ fn unsupported_media_type() -> Problem {
 
 /// Returns whether a content type denotes UTF-8 JSON.
 fn is_json(content_type: &str) -> bool {
+    if content_type == JSON {
+        return true;
+    }
+
     let mut parts = content_type.split(';').map(str::trim);
     let essence = parts.next().unwrap_or_default();
     essence.eq_ignore_ascii_case(JSON)

@@ -6,6 +6,7 @@ use crate::dto::mismatch::unknown_value;
 use crate::dto::problem::Problem;
 use crate::dto::validate::NODE_PATTERN;
 use crate::routes;
+use poem::http::HeaderName;
 use poem::{Request, RequestBody};
 use poem_openapi::registry::{MetaParamIn, MetaSchema, MetaSchemaRef, Registry};
 use poem_openapi::types::{ParseFromParameter, Type};
@@ -34,6 +35,7 @@ const IF_MATCH_PATTERN: &str = "^(\\*|(W/)?([A-Za-z0-9_-]{1,128}|\"[A-Za-z0-9_-]
 /// The maximum length of an id or etag.
 const ID_CHARS_MAX: usize = 128;
 const CURSOR_CHARS_MAX: usize = 1_024;
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// Returns whether `text` consists of 1 to `chars_max` characters from `[A-Za-z0-9_-]`.
 pub fn is_opaque(text: &str, chars_max: usize) -> bool {
@@ -560,7 +562,7 @@ impl<'a> ApiExtractor<'a> for IdempotencyKey {
         _body: &mut RequestBody,
         _options: ExtractParamOptions<()>,
     ) -> poem::Result<Self> {
-        let values = request.headers().get_all("idempotency-key");
+        let values = request.headers().get_all(IDEMPOTENCY_KEY);
         let values: Vec<&[u8]> = values.iter().map(|value| value.as_bytes()).collect();
         Ok(Self(parse_key(&values)?))
     }

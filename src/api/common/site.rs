@@ -12,13 +12,16 @@ use std::net::IpAddr;
 
 /// The header in which a proxy reports the scheme that its client used.
 const FORWARDED_PROTO: &str = "x-forwarded-proto";
+/// The header in which a browser reports how the page's origin relates to ours.
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// The media types that a browser sends to another origin without a preflight request.
 const FORM_MEDIA_TYPES: [&str; 3] =
     ["application/x-www-form-urlencoded", "multipart/form-data", "text/plain"];
 
 /// Returns the host and port that the client addressed.
 pub fn authority(request: &Request) -> Option<&str> {
-    request.uri().authority().map(Authority::as_str).or_else(|| request.header(HOST))
+    let host_header = || request.headers().get(HOST)?.to_str().ok();
+    request.uri().authority().map(Authority::as_str).or_else(host_header)
 }
 
 fn is_loopback(address: &Addr) -> bool {
@@ -86,7 +89,7 @@ pub fn is_plain_http(request: &Request, proxies: &[IpNet]) -> bool {
 /// `Origin`, so their requests are never cross-origin.
 pub fn is_cross_origin(request: &Request) -> bool {
     let headers = request.headers();
-    if let Some(site) = headers.get("sec-fetch-site") {
+    if let Some(site) = headers.get(SEC_FETCH_SITE) {
         return site != "same-origin" && site != "none";
     }
     // Fall back to `Origin` for older browsers and WebSocket handshakes.

@@ -3,13 +3,16 @@
 
 use crate::dto::convert::IntoBroker;
 use poem::Request;
+use poem::http::HeaderName;
 use tertulia_api_types::messages::OutgoingMessage;
 use tertulia_broker as broker;
 use tertulia_protocol::message::trace::is_traceparent;
 
+const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+
 /// Returns the request's `traceparent` header, if it is well-formed.
 pub fn parse_traceparent(request: &Request) -> Option<String> {
-    let text = request.headers().get("traceparent")?.to_str().ok()?;
+    let text = request.headers().get(TRACEPARENT)?.to_str().ok()?;
     is_traceparent(text).then(|| text.to_owned())
 }
 
