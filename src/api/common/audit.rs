@@ -7,7 +7,7 @@ use crate::dto::problem::{self, Problem};
 use crate::routes::MatchedPath;
 use crate::routes::WEBSOCKET_PATH;
 use poem::Response;
-use poem::http::{StatusCode, Uri};
+use poem::http::StatusCode;
 use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -36,13 +36,13 @@ pub fn new_trail(
 pub struct RequestAudit<'a> {
     ctx: &'a RequestContext,
     route: Option<MatchedPath>,
-    uri: Uri,
+    path: &'a str,
     _guard: AuditGuard,
 }
 
 impl<'a> RequestAudit<'a> {
-    pub fn start(ctx: &'a RequestContext, route: Option<MatchedPath>, uri: &Uri) -> Self {
-        Self { ctx, route, uri: uri.clone(), _guard: ctx.audit.guard() }
+    pub fn start(ctx: &'a RequestContext, route: Option<MatchedPath>, path: &'a str) -> Self {
+        Self { ctx, route, path, _guard: ctx.audit.guard() }
     }
 }
 
@@ -60,7 +60,7 @@ impl Drop for RequestAudit<'_> {
             describe_legacy_parameters(trail, call.op, &self.ctx.query);
         } else if let Some(route) = self.route {
             let user = self.ctx.user.get().map(|name| name.as_str());
-            describe_path(trail, route.template, self.uri.path(), user);
+            describe_path(trail, route.template, self.path, user);
         }
     }
 }

@@ -174,12 +174,10 @@ impl ListenerState {
         let guard = guard.clone();
         let exemptions = stream.exemptions();
         let service = service_fn(move |request: hyper::Request<Incoming>| {
-            // An upgraded connection shares this guard, so that its traffic is not mistaken for the
-            // head of the next request.
-            let response_guard = Arc::new(tracker.start());
-            let guards = Arc::new((guard.clone(), guard.0.start_request(), response_guard.clone()));
-            let connection_tasks = ConnectionTasks { state: state.clone(), guards };
-            let request_guard = guard.0.start_request();
+            // An upgraded connection shares these guards, so that its traffic is not mistaken for
+            // the head of the next request.
+            let guards = Arc::new((guard.clone(), guard.0.start_request(), tracker.start()));
+            let connection_tasks = ConnectionTasks { state: state.clone(), guards: guards.clone() };
 
             let request = request.map(|body| body.map_err(io::Error::other).boxed().into());
             let response =
@@ -188,10 +186,7 @@ impl ListenerState {
             let exemptions = exemptions.clone();
             response.map(move |response| {
                 exemptions.add_from(&response);
-                Ok::<_, Infallible>(
-                    response
-                        .map(|body| ResponseBody::new(body, request_guard, Some(response_guard))),
-                )
+                Ok::<_, Infallible>(response.map(|body| ResponseBody::new(body, guards)))
             })
         });
 
@@ -213,8 +208,7 @@ impl ListenerState {
         let handler = move |request| {
             let response = state.clone().handle_request(request, peer, is_tls, None);
             let request_guard = guard.0.start_request();
-            response
-                .map(|response| response.map(|body| ResponseBody::new(body, request_guard, None)))
+            response.map(|response| response.map(|body| ResponseBody::new(body, request_guard)))
         };
 
         let handshake = Http2Connection::handshake(self, stream, handler);

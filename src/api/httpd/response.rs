@@ -1,42 +1,30 @@
 //! Response bodies. They are sent in chunks so that a client that stops reading is also detected
 //! over HTTP/2, where one stream can stall while the socket stays active.
 
-use super::io::ResponseGuard;
 use bytes::Bytes;
 use http_body_util::combinators::BoxBody;
 use hyper::body::{Body, Frame, SizeHint};
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tertulia_base::connections::RequestGuard;
 use tertulia_base::limits::RESPONSE_CHUNK_BYTES;
 
 /// A response body that keeps its request marked as in progress until the whole body has been sent.
-pub(super) struct ResponseBody {
+pub(super) struct ResponseBody<G = RequestGuard> {
     body: BoxBody<Bytes, io::Error>,
     /// The unsent part of the last frame read from `body`.
     remaining: Bytes,
-    _request_guard: RequestGuard,
-    _response_guard: Option<Arc<ResponseGuard>>,
+    _guard: G,
 }
 
-impl ResponseBody {
-    pub(super) fn new(
-        body: BoxBody<Bytes, io::Error>,
-        request_guard: RequestGuard,
-        response_guard: Option<Arc<ResponseGuard>>,
-    ) -> Self {
-        Self {
-            body,
-            remaining: Bytes::new(),
-            _request_guard: request_guard,
-            _response_guard: response_guard,
-        }
+impl<G> ResponseBody<G> {
+    pub(super) fn new(body: BoxBody<Bytes, io::Error>, guard: G) -> Self {
+        Self { body, remaining: Bytes::new(), _guard: guard }
     }
 }
 
-impl Body for ResponseBody {
+impl<G: Unpin> Body for ResponseBody<G> {
     type Data = Bytes;
     type Error = io::Error;
 

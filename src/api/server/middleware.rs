@@ -10,6 +10,8 @@ use super::cors;
 use super::pacing::{self, Pacer};
 use super::remedies;
 use super::request_metrics::RequestMetrics;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures_util::FutureExt;
 use poem::http::header::{
     ALLOW, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName,
@@ -84,7 +86,10 @@ impl Endpoint for ApiEndpoint {
 
         let ctx = RequestContext(Arc::new(self.request_info(&request, route, aws)));
         request.set_data(ctx.clone());
-        let _audit = RequestAudit::start(&ctx, route, request.uri());
+
+        // The handler consumes the request, but errors and the audit record need its path.
+        let uri = request.uri().clone();
+        let _audit = RequestAudit::start(&ctx, route, uri.path());
 
         // HSTS on localhost would make browsers require HTTPS on all of its ports, so it is left
         // out there.
@@ -95,7 +100,7 @@ impl Endpoint for ApiEndpoint {
         let mut reserved = None;
         let mut response = match cors::preflight(origin.as_ref(), &request, route) {
             Some(response) => response,
-            None => self.handle(&mut request, &ctx, route, &mut reserved).await,
+            None => self.handle(&mut request, &ctx, route, uri.path(), &mut reserved).await,
         };
         if let Err(error) = admission::charge_response(&mut response, reserved, &ctx).await {
             response = respond_checked(memory_full_problem(error), &ctx, route);
@@ -179,6 +184,7 @@ impl ApiEndpoint {
         request: &mut Request,
         ctx: &RequestContext,
         route: Option<MatchedPath>,
+        path: &str,
         reserved: &mut Option<Reservation>,
     ) -> Response {
         if let Some(problem) = check_request(request, ctx, route) {
@@ -210,7 +216,6 @@ impl ApiEndpoint {
             }
         }
 
-        let uri = request.uri().clone();
         let work = async {
             let running = match claim {
                 Some(claim) => {
@@ -231,7 +236,7 @@ impl ApiEndpoint {
         let result = AssertUnwindSafe(work).catch_unwind().await;
         match result {
             Ok(Ok(response)) => check_response_status(response, ctx, route),
-            Ok(Err(error)) => respond_to_error(&error, ctx, route, uri.path()),
+            Ok(Err(error)) => respond_to_error(&error, ctx, route, path),
             Err(panic) if is_interruption(&*panic) => respond(timeout_problem(ctx), ctx, route),
             Err(panic) => {
                 ctx.app.broker.cluster.tasks().report_panic(&*panic);
@@ -327,7 +332,7 @@ pub(super) fn request_id(rng: &dyn Rng, request: &Request) -> String {
             && text.bytes().all(|byte| byte.is_ascii_graphic())
             && tertulia_broker::redact_tokens(text) == *text
     };
-    let generate = || RequesterId::random(rng).to_string();
+    let generate = || URL_SAFE_NO_PAD.encode(RequesterId::random(rng).0);
     provided.filter(is_valid).map_or_else(generate, str::to_owned)
 }
 
