@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use poem::http::header::AUTHORIZATION;
 use poem::{FromRequest, Request, RequestBody};
+use poem_openapi::{ApiExtractor, ApiExtractorType, ExtractParamOptions};
 use std::ops::Deref;
 use std::time::Duration;
 use tertulia_api_httpd::in_flight::SlotHandle;
@@ -35,8 +36,17 @@ impl Deref for Auth {
     }
 }
 
-impl<'a> FromRequest<'a> for Auth {
-    async fn from_request(request: &'a Request, _body: &mut RequestBody) -> poem::Result<Self> {
+// poem-openapi would also accept `FromRequest`, but boxes its future.
+impl<'a> ApiExtractor<'a> for Auth {
+    const TYPES: &'static [ApiExtractorType] = &[ApiExtractorType::PoemExtractor];
+    type ParamType = ();
+    type ParamRawType = ();
+
+    async fn from_request(
+        request: &'a Request,
+        _body: &mut RequestBody,
+        _options: ExtractParamOptions<()>,
+    ) -> poem::Result<Self> {
         let ctx = RequestContext::from_extensions(request);
         match authenticate(request, &ctx).await? {
             Some(caller) => Ok(Self { caller, slot: request.data().cloned(), ctx }),
