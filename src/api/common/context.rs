@@ -37,7 +37,8 @@ pub struct RequestInfo {
     pub worker: Result<Option<Arc<WorkerIdentity>>, InvalidHeader>,
     /// The client's IP address.
     pub address: IpAddr,
-    /// Whether the settings trust local clients, and the request appears to come from one.
+    /// Whether the settings trust local clients, and the request appears to come from one. Always
+    /// false for an operation that requires authentication.
     pub is_local: bool,
     /// Whether the client's request was not encrypted.
     pub is_plain_http: bool,

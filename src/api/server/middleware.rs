@@ -157,19 +157,24 @@ impl ApiEndpoint {
             .filter(|route| route.operation.is_none())
             .and_then(|_| MomCall::from_request(request));
 
+        // Only a registration depends on this, so spare the other operations the check.
+        let operation = route.and_then(|route| route.operation);
+        let is_local = !operation.is_some_and(Operation::requires_auth)
+            && self.app.broker.users.trusts_local_clients()
+            && site::is_local_only(request, &self.app.trusted_proxies);
+
         RequestInfo {
             app: self.app.clone(),
             audit: audit::new_trail(route, mom, address, &request_id),
             request_id,
-            operation: route.and_then(|route| route.operation),
+            operation,
             mom,
             aws,
             query: query.unwrap_or_default(),
             traceparent: tertulia_api_common::trace::parse_traceparent(request),
             worker: tertulia_api_common::worker::parse_worker(request),
             address,
-            is_local: self.app.broker.users.trusts_local_clients()
-                && site::is_local_only(request, &self.app.trusted_proxies),
+            is_local,
             is_plain_http: site::is_plain_http(request, &self.app.trusted_proxies),
             admitted: OnceLock::new(),
             user: OnceLock::new(),
