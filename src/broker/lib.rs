@@ -73,7 +73,7 @@ pub use tertulia_protocol::op::ReleaseOutcome;
 pub use tertulia_protocol::settings::{DeliveryChange, Difference, QueueChange, TopicChange};
 pub use tertulia_replication::operations::admin::last_outcomes::{LastOutcome, OutcomeKind};
 pub use tertulia_replication::operations::admin::link_status::BlockedLink;
-pub use tertulia_security::{redact_tokens, sha256};
+pub use tertulia_security::{HashedToken, TokenHasher, redact_tokens, sha256};
 pub use usage::Usage;
 
 use access::authenticator::Authenticator;

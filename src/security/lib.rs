@@ -38,5 +38,7 @@ pub use secret::{ClusterSecret, SECRET_BYTES_MIN, SECRETS_MAX, SecretError, Secr
 pub use signing::{SecretAccessKey, SigningKey, sha256};
 pub use tls::peers::{PeerTls, node_id_of};
 pub use tls::{Certificate, ClientCa, IssuedCert, ServingCert, TlsError, server_config};
-pub use tokens::{Token, TokenKind, generate_token, redact_tokens, token_hash};
+pub use tokens::{
+    HashedToken, Token, TokenHasher, TokenKind, generate_token, redact_tokens, token_hash,
+};
 pub use webhooks::WebhookSecret;

@@ -6,6 +6,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest as _, Sha256};
+use subtle::ConstantTimeEq as _;
 use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
@@ -18,6 +19,8 @@ const RANDOM_BYTES: usize = 32;
 const HASH_BYTES: usize = 16;
 /// The length of a token: its prefix plus 32 bytes in base64url.
 const TOKEN_CHARS: usize = PREFIX_CHARS + 43;
+/// The number of 64-bit words that hold a token.
+const TOKEN_WORDS: usize = TOKEN_CHARS.div_ceil(8);
 /// How many characters after a prefix are redacted as a secret, even if the token is incomplete.
 const SECRET_CHARS_MIN: usize = 32;
 
@@ -92,6 +95,56 @@ pub fn token_hash(text: &str) -> Option<(TokenKind, [u8; HASH_BYTES])> {
     (decoded == Ok(RANDOM_BYTES)).then(|| (kind, hash_of(text)))
 }
 
+/// The kind and hash of a token that a client has presented. The hash itself is a public id, so
+/// this can be created only from the token.
+#[derive(Clone, Copy)]
+pub struct HashedToken(TokenKind, [u8; HASH_BYTES]);
+
+impl HashedToken {
+    /// Hashes a token, or returns `None` if it is malformed.
+    pub fn new(text: &str) -> Option<Self> {
+        token_hash(text).map(|(kind, hash)| Self(kind, hash))
+    }
+
+    pub fn into_parts(self) -> (TokenKind, [u8; HASH_BYTES]) {
+        (self.0, self.1)
+    }
+}
+
+/// Hashes tokens and remembers the last one, for a connection that presents it with every request.
+#[derive(Default)]
+pub struct TokenHasher {
+    last: Option<(Zeroizing<[u64; TOKEN_WORDS]>, HashedToken)>,
+}
+
+impl TokenHasher {
+    /// Returns the same as [`HashedToken::new`].
+    pub fn hash(&mut self, text: &str) -> Option<HashedToken> {
+        // The clients of a proxy share its connections, so compare in constant time.
+        let words = to_words(text)?;
+        if let Some((last_words, hashed)) = &self.last
+            && bool::from(last_words.as_slice().ct_eq(words.as_slice()))
+        {
+            return Some(*hashed);
+        }
+
+        let hashed = HashedToken::new(text)?;
+        self.last = Some((words, hashed));
+        Some(hashed)
+    }
+}
+
+/// Packs a token into words, which take fewer steps to compare than bytes. The last two words
+/// overlap. Returns `None` if `text` has the wrong length.
+fn to_words(text: &str) -> Option<Zeroizing<[u64; TOKEN_WORDS]>> {
+    let bytes = <&[u8; TOKEN_CHARS]>::try_from(text.as_bytes()).ok()?;
+    let word = |index: usize| {
+        let start = (index * 8).min(TOKEN_CHARS - 8);
+        u64::from_ne_bytes(std::array::from_fn(|offset| bytes[start + offset]))
+    };
+    Some(Zeroizing::new(std::array::from_fn(word)))
+}
+
 fn hash_of(text: &str) -> [u8; HASH_BYTES] {
     let hash = Sha256::digest(text.as_bytes());
     hash[..HASH_BYTES].try_into().expect("the slice has the length of the array")
@@ -133,6 +186,22 @@ mod tests {
             &non_canonical,
         ] {
             assert!(token_hash(bad).is_none(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn hasher_notices_a_change_of_any_character() {
+        let original = format!("tts_{}", "A".repeat(43));
+        let mut hasher = TokenHasher::default();
+        for index in 0..TOKEN_CHARS {
+            let mut changed = original.clone();
+            changed.replace_range(index..=index, "E");
+            let longer = format!("{original}A");
+
+            for text in [&original, &original, &changed, &changed, &original, &longer] {
+                let actual = hasher.hash(text).map(HashedToken::into_parts);
+                assert_eq!(actual, token_hash(text), "{text}");
+            }
         }
     }
 

@@ -180,7 +180,10 @@ pub async fn authenticate_header(
 #[inline]
 pub async fn authenticate_token(token: &str, ctx: &RequestContext) -> Result<Caller, BrokerError> {
     let authenticator = &ctx.app.broker.authenticator;
-    let result = authenticator.authenticate_bearer(token, ctx.origin()).await;
+    let result = match ctx.connection.hash_token(token) {
+        Some(hashed) => authenticator.authenticate_hashed(hashed, ctx.origin()).await,
+        None => authenticator.authenticate_bearer(token, ctx.origin()).await,
+    };
     result.inspect_err(|error| authenticator.audit_rejected_token(token, error, &ctx.origin()))
 }
 

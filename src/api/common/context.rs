@@ -2,6 +2,7 @@
 
 use super::legacy::{MomCall, MomOperation};
 use crate::aws::{AwsAction, AwsRequest};
+use crate::connection_cache::ConnectionCache;
 use crate::operations::Operation;
 use crate::state::ApiState;
 use crate::worker::InvalidHeader;
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 /// Information about a request, collected before its handler runs.
 pub struct RequestInfo {
     pub app: Arc<ApiState>,
+    pub connection: ConnectionCache,
     /// Identifies the request in the response and in the log.
     pub request_id: String,
     /// The entry in the operations table that matches the method and path, if any.

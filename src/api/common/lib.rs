@@ -17,6 +17,7 @@ pub mod auth;
 pub mod aws;
 pub mod body;
 pub mod client_address;
+pub mod connection_cache;
 pub mod context;
 pub mod dto;
 pub mod legacy;

@@ -1,5 +1,6 @@
 //! The lifecycle of one connection: TLS handshake, protocol detection, requests and shutdown.
 
+use super::connection_data::{ConnectionData, ConnectionDataHandle};
 use super::http2::Http2Connection;
 use super::io::{GuardedStream, HeadErrorHandler, RequestTracker};
 use super::response::ResponseBody;
@@ -173,6 +174,7 @@ impl ListenerState {
         let state = self.clone();
         let guard = guard.clone();
         let exemptions = stream.exemptions();
+        let data = ConnectionData::default();
         let service = service_fn(move |request: hyper::Request<Incoming>| {
             // An upgraded connection shares these guards, so that its traffic is not mistaken for
             // the head of the next request.
@@ -180,8 +182,13 @@ impl ListenerState {
             let connection_tasks = ConnectionTasks { state: state.clone(), guards: guards.clone() };
 
             let request = request.map(|body| body.map_err(io::Error::other).boxed().into());
-            let response =
-                state.clone().handle_request(request, peer, is_tls, Some(connection_tasks));
+            let response = state.clone().handle_request(
+                request,
+                peer,
+                is_tls,
+                data.handle(),
+                Some(connection_tasks),
+            );
 
             let exemptions = exemptions.clone();
             response.map(move |response| {
@@ -205,8 +212,9 @@ impl ListenerState {
         stream.enable_http2_checks(&self.options.memory.connection_account(peer.ip(), is_proxy));
 
         let state = self.clone();
+        let data = ConnectionData::default();
         let handler = move |request| {
-            let response = state.clone().handle_request(request, peer, is_tls, None);
+            let response = state.clone().handle_request(request, peer, is_tls, data.handle(), None);
             let request_guard = guard.0.start_request();
             response.map(|response| response.map(|body| ResponseBody::new(body, request_guard)))
         };
@@ -264,6 +272,7 @@ impl ListenerState {
         request: hyper::Request<Body>,
         peer: SocketAddr,
         is_tls: bool,
+        data: ConnectionDataHandle,
         connection_tasks: Option<ConnectionTasks>,
     ) -> impl Future<Output = hyper::Response<BoxBody<Bytes, io::Error>>> {
         let is_http2 = request.version() == Version::HTTP_2;
@@ -272,6 +281,7 @@ impl ListenerState {
         let scheme = if is_tls { Scheme::HTTPS } else { Scheme::HTTP };
         let (head, body) = request.into_parts();
         let mut request = Request::from_parts((head, local_addr, remote, scheme).into(), body);
+        request.set_data(data);
         if let Some(connection_tasks) = connection_tasks {
             request.set_data(connection_tasks);
         }

@@ -14,6 +14,7 @@
 pub mod body;
 mod buffers;
 mod connection;
+pub mod connection_data;
 pub mod head_error;
 mod heads;
 mod hpack_table;

@@ -2,6 +2,7 @@
 //! Tests of the HTTP server over real sockets.
 
 use super::body::{BodyOptions, BodyReader};
+use super::connection_data::ConnectionDataHandle;
 use super::head_error::HeadError;
 use super::*;
 use futures_util::future::BoxFuture;
@@ -155,6 +156,32 @@ async fn serves_plain_http2() {
     let response = client.get(format!("http://{}/", server.addr)).send().await.unwrap();
     assert_eq!(response.version(), reqwest::Version::HTTP_2);
     assert!(response.text().await.unwrap().starts_with("HTTP/2.0 http socket://127.0.0.1:"));
+    server.shut_down().await;
+}
+
+#[tokio::test]
+async fn requests_share_data_only_with_their_own_connection() {
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    let count_requests = make(|request: Request| async move {
+        request.data::<ConnectionDataHandle>().unwrap().with(|count: &mut u32| {
+            *count += 1;
+            count.to_string()
+        })
+    });
+    let app: App = Arc::from(count_requests.map_to_response().boxed());
+    let server = serve(app, Options::default(), GRACE).await;
+
+    for _ in 0..2 {
+        let pipelined = [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".as_slice(), GET].concat();
+        let responses = send_raw(server.addr, &pipelined).await;
+        assert!(responses.ends_with("\r\n\r\n2"), "{responses}");
+
+        let client = reqwest::Client::builder().no_proxy().http2_prior_knowledge().build().unwrap();
+        for expected in ["1", "2"] {
+            let response = client.get(format!("http://{}/", server.addr)).send().await.unwrap();
+            assert_eq!(response.text().await.unwrap(), expected);
+        }
+    }
     server.shut_down().await;
 }
 

@@ -27,6 +27,7 @@ use std::sync::{Arc, OnceLock};
 use tertulia_api_common::audit::{self, RequestAudit};
 use tertulia_api_common::aws::AwsRequest;
 use tertulia_api_common::client_address::client_address;
+use tertulia_api_common::connection_cache::ConnectionCache;
 use tertulia_api_common::context::{RequestContext, RequestInfo, ResponseDeadline};
 use tertulia_api_common::dto::problem::{self, Problem};
 use tertulia_api_common::legacy::MomCall;
@@ -84,7 +85,8 @@ impl Endpoint for ApiEndpoint {
         };
         let origin = cors::allowed_origin(&self.app.cors_origins, &request);
 
-        let ctx = RequestContext(Arc::new(self.request_info(&request, route, aws)));
+        let connection = ConnectionCache::take_from(&mut request);
+        let ctx = RequestContext(Arc::new(self.request_info(&request, connection, route, aws)));
         request.set_data(ctx.clone());
 
         // The handler consumes the request, but errors and the audit record need its path.
@@ -93,7 +95,8 @@ impl Endpoint for ApiEndpoint {
 
         // HSTS on localhost would make browsers require HTTPS on all of its ports, so it is left
         // out there.
-        let use_hsts = *request.scheme() == Scheme::HTTPS && !site::has_loopback_host(&request);
+        let use_hsts =
+            *request.scheme() == Scheme::HTTPS && !ctx.connection.has_loopback_host(&request);
         let is_browser = is_from_browser(&request);
         let is_http_1 = request.version() == Version::HTTP_11;
 
@@ -138,6 +141,7 @@ impl ApiEndpoint {
     fn request_info(
         &self,
         request: &Request,
+        connection: ConnectionCache,
         route: Option<MatchedPath>,
         aws: Option<AwsRequest>,
     ) -> RequestInfo {
@@ -165,6 +169,7 @@ impl ApiEndpoint {
 
         RequestInfo {
             app: self.app.clone(),
+            connection,
             audit: audit::new_trail(route, mom, address, &request_id),
             request_id,
             operation,

@@ -10,6 +10,7 @@ use tertulia_api_common::dto::problem;
 use tertulia_api_common::legacy::MOM_OPERATIONS;
 use tertulia_api_common::routes::WEBSOCKET_PATH;
 use tertulia_api_common::{context, operations};
+use tertulia_api_httpd::connection_data::ConnectionData;
 use tertulia_api_httpd::head_error::HeadError;
 use tertulia_base::clock::SystemClock;
 use tertulia_base::limits;
@@ -298,6 +299,37 @@ async fn create_session(broker: &Broker, name: &str) -> String {
     user(broker, name).await;
     let session = broker.credentials.log_in(name, PASSWORD, 60, CLIENT_IP).await.unwrap();
     format!("Bearer {}", session.token.as_str())
+}
+
+#[tokio::test]
+async fn every_request_of_a_connection_is_authenticated_by_its_own_token() {
+    let (broker, clock) = tertulia_broker::testing::broker_and_clock();
+    let ana = create_session(&broker, "ana").await;
+    let eva = create_session(&broker, "eva").await;
+    let unknown = format!("Bearer tts_{}", "A".repeat(43));
+
+    let endpoint = endpoint(ApiDeps { broker, ..api_deps(Readiness::Ready) });
+    let connection = ConnectionData::default();
+    let request = |method: Method, path: &str, token: &str| {
+        let builder = Request::builder().method(method).uri_str(path);
+        builder.header("authorization", token).extension(connection.handle()).finish()
+    };
+    let current_user = |token: &str| request(Method::GET, "/v1/users/me", token);
+
+    for (token, name) in [(&ana, "ana"), (&ana, "ana"), (&eva, "eva"), (&ana, "ana")] {
+        assert_eq!(call(&endpoint, current_user(token)).await.json()["username"], name);
+    }
+    assert_eq!(call(&endpoint, current_user(&unknown)).await.status, 401);
+
+    // The token is cached when it is revoked.
+    let log_out = request(Method::DELETE, "/v1/sessions/current", &ana);
+    assert_eq!(call(&endpoint, log_out).await.status, 204);
+    assert_eq!(call(&endpoint, current_user(&ana)).await.status, 401);
+
+    // The other one is cached when it expires.
+    assert_eq!(call(&endpoint, current_user(&eva)).await.status, 200);
+    clock.advance_ms(61_000);
+    assert_eq!(call(&endpoint, current_user(&eva)).await.status, 401);
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ use tertulia_base::ids::UserId;
 use tertulia_base::names::UserName;
 use tertulia_base::{boxed, limits};
 use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey, User, Value};
-use tertulia_security::{Passwords, TokenKind};
+use tertulia_security::{HashedToken, Passwords, TokenKind};
 
 /// Checks passwords, tokens and signatures, and limits attempts to guess them.
 pub struct Authenticator {
@@ -83,7 +83,21 @@ impl Authenticator {
             return self.authenticate_token(verifier, token, origin).await;
         }
 
-        let key = match tertulia_security::token_hash(token).ok_or(BrokerError::Unauthenticated)? {
+        let token = HashedToken::new(token).ok_or(BrokerError::Unauthenticated)?;
+        self.authenticate_hashed(token, origin).await
+    }
+
+    /// Authenticates a session token or an API key that has already been hashed.
+    ///
+    /// # Errors
+    /// The same as [`Self::authenticate_bearer`].
+    #[boxed]
+    pub async fn authenticate_hashed(
+        &self,
+        token: HashedToken,
+        origin: RequestOrigin,
+    ) -> BrokerResult<Caller> {
+        let key = match token.into_parts() {
             (TokenKind::Session, hash) => RecordKey::new(Kind::Session, hash),
             (TokenKind::ApiKey, hash) => RecordKey::new(Kind::ApiKey, hash),
         };
