@@ -40,6 +40,7 @@ pub mod sizes;
 pub mod spliced;
 pub mod tasks;
 mod tcp;
+pub mod wake;
 pub mod workers;
 
 #[cfg(test)]

@@ -12,6 +12,7 @@
 
 use super::limits::{BODY_TIMEOUT, TCP_SILENCE_TIMEOUT};
 use super::os;
+use super::wake::WakeFilter;
 use rustix::net::sockopt;
 use std::io;
 use std::pin::Pin;
@@ -33,6 +34,8 @@ pub(crate) struct MonitoredStream {
     silence_timeout: Duration,
     /// Expires at the earliest time at which the silence can reach the timeout.
     next_check: Pin<Box<Sleep>>,
+    /// Keeps reads and writes from polling `next_check` before it expires.
+    wake_filter: WakeFilter,
 }
 
 impl MonitoredStream {
@@ -45,11 +48,13 @@ impl MonitoredStream {
         sockopt::set_tcp_keepintvl(&tcp, KEEPALIVE_INTERVAL)?;
         sockopt::set_tcp_keepcnt(&tcp, KEEPALIVE_PROBES)?;
         sockopt::set_socket_keepalive(&tcp, true)?;
-        Ok(Self { tcp, silence_timeout, next_check: Box::pin(tokio::time::sleep(silence_timeout)) })
+
+        let next_check = Box::pin(tokio::time::sleep(silence_timeout));
+        Ok(Self { tcp, silence_timeout, next_check, wake_filter: WakeFilter::new() })
     }
 
-    fn check_peer(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        while self.next_check.as_mut().poll(cx).is_ready() {
+    fn check_peer(&mut self, cx: &Context<'_>) -> io::Result<()> {
+        while self.wake_filter.poll(cx, self.next_check.as_mut()).is_ready() {
             let silence =
                 os::current().peer_silence(&self.tcp).inspect_err(warn_once).unwrap_or_default();
             if silence >= self.silence_timeout {

@@ -32,6 +32,7 @@ use tertulia_base::connections::ConnectionPermit;
 use tertulia_base::env::{ByteStream, Spawn};
 use tertulia_base::limits::HEADER_FIELDS_MAX;
 use tertulia_base::memory::Account;
+use tertulia_base::wake::poll_when_woken;
 use tokio::io::AsyncReadExt as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -88,7 +89,7 @@ impl ListenerState {
         tokio::select! {
             biased;
             () = self.serve_protocol(stream, peer, &guard) => {}
-            () = guard.0.evicted() => {
+            () = poll_when_woken(guard.0.evicted()) => {
                 metrics::counter!("tertulia_http_rejected_total", "reason" => "evicted").increment(1);
             }
         }
@@ -252,7 +253,7 @@ impl ListenerState {
 
         tokio::select! {
             result = connection.as_mut() => return Ok(result?),
-            () = self.stop.cancelled() => shut_down(connection.as_mut()),
+            () = poll_when_woken(self.stop.cancelled()) => shut_down(connection.as_mut()),
             () = idle_for(idle_timeout) => shut_down(connection.as_mut()),
         }
 
