@@ -1,5 +1,6 @@
 //! The limit on concurrent requests. A request that is only waiting can release its slot early.
 
+use metrics::Gauge;
 use parking_lot::Mutex;
 use poem::Request;
 use poem::error::ResponseError;
@@ -24,12 +25,17 @@ impl ResponseError for TooManyRequests {
 /// The pool of request slots, shared fairly among users. All anonymous clients count as one user.
 /// Clones share the pool.
 #[derive(Clone)]
-pub struct RequestSlots(FairPool<Option<UserId>>);
+pub struct RequestSlots {
+    pool: FairPool<Option<UserId>>,
+    /// Counts the occupied slots.
+    in_flight: Gauge,
+}
 
 impl RequestSlots {
-    /// Creates a pool of `slots_max` slots.
+    /// Creates a pool of `slots_max` slots. The metrics recorder must already be installed.
     pub fn new(slots_max: usize) -> Self {
-        Self(FairPool::new(slots_max))
+        let in_flight = metrics::gauge!("tertulia_http_requests_in_flight");
+        Self { pool: FairPool::new(slots_max), in_flight }
     }
 
     /// Acquires a slot for a request and attaches a [`SlotHandle`] to the request for its handler.
@@ -49,13 +55,14 @@ impl RequestSlots {
     }
 
     fn acquire_permit(&self, user: Option<UserId>) -> Result<SlotPermit, TooManyRequests> {
-        let Some(permit) = self.0.try_acquire(user) else {
+        let Some(permit) = self.pool.try_acquire(user) else {
             let reason = "too_many_requests";
             metrics::counter!("tertulia_http_rejected_total", "reason" => reason).increment(1);
             return Err(TooManyRequests);
         };
-        metrics::gauge!("tertulia_http_requests_in_flight").increment(1.0);
-        Ok(SlotPermit { _permit: permit })
+
+        self.in_flight.increment(1.0);
+        Ok(SlotPermit { _permit: permit, in_flight: self.in_flight.clone() })
     }
 }
 
@@ -91,11 +98,12 @@ impl SlotHandle {
 /// Occupies a slot until dropped.
 pub struct SlotPermit {
     _permit: FairPermit<Option<UserId>>,
+    in_flight: Gauge,
 }
 
 impl Drop for SlotPermit {
     fn drop(&mut self) {
-        metrics::gauge!("tertulia_http_requests_in_flight").decrement(1.0);
+        self.in_flight.decrement(1.0);
     }
 }
 
