@@ -16,6 +16,7 @@
 pub mod admin;
 pub mod browse;
 pub mod consumers;
+mod counters;
 pub(super) mod expiry;
 mod long_poll;
 pub mod moves;

@@ -2,6 +2,7 @@
 //! authorized before each attempt, and again before messages are returned
 //! (LongPollsAreReauthorized).
 
+use super::counters::Counters;
 use super::long_poll::LongPoll;
 use super::receipts::{Receipt, fingerprint};
 use super::replica_errors::ErrorTranslator;
@@ -183,6 +184,7 @@ pub struct Receiver {
     wait_permits: FairPool<UserId>,
     /// Limits the number of receives that delay their first attempt.
     delay_permits: Semaphore,
+    counters: Counters,
 }
 
 impl Receiver {
@@ -205,6 +207,7 @@ impl Receiver {
             receipts: deps.receipts.clone(),
             wait_permits: FairPool::new(CONSUMERS_WAITING_MAX),
             delay_permits: Semaphore::new(DELAYED_RECEIVES_MAX),
+            counters: Counters::default(),
         }
     }
 
@@ -235,7 +238,7 @@ impl Receiver {
         mode: ReceiveMode,
         on_idle: &mut (dyn FnMut() + Send),
     ) -> BrokerResult<Vec<ReceivedMessage>> {
-        metrics::counter!("tertulia_receives_total").increment(1);
+        self.counters.receives.increment(1);
         let wait = Duration::from_secs(u64::try_from(request.wait_seconds).unwrap_or(0));
         let until = Instant::now() + wait;
 
@@ -486,8 +489,8 @@ impl Receiver {
 
         let deliveries = batch.into_deliveries();
         let count = deliveries.len() as u64;
-        metrics::counter!("tertulia_messages_received_total").increment(count);
-        metrics::counter!("tertulia_leases_total").increment(count);
+        self.counters.messages_received.increment(count);
+        self.counters.leases.increment(count);
         let started_ms = match handover {
             Handover::Lease => self.record_jobs(caller, info, &deliveries),
             Handover::Ack | Handover::Expire => None,

@@ -4,6 +4,7 @@
 mod forwarding;
 pub mod publish;
 
+use super::counters::Counters;
 use super::replica_errors::ErrorTranslator;
 use crate::access::Context;
 use crate::access::permissions::parse_queue_name;
@@ -174,6 +175,7 @@ pub struct Producer {
     links: Arc<Links>,
     errors: ErrorTranslator,
     sends: Arc<Sends>,
+    counters: Counters,
 }
 
 impl Producer {
@@ -191,6 +193,7 @@ impl Producer {
             links: links.clone(),
             errors: ErrorTranslator::new(&ctx.records),
             sends: deps.replication.operations.sends.clone(),
+            counters: Counters::default(),
         }
     }
 
@@ -218,7 +221,7 @@ impl Producer {
 
         let count =
             results.iter().filter(|r| matches!(r.status, SendStatus::Stored { .. })).count();
-        metrics::counter!("tertulia_messages_sent_total").increment(count as u64);
+        self.counters.messages_sent.increment(count as u64);
         Ok(results)
     }
 
@@ -371,7 +374,7 @@ impl Producer {
         let results: Vec<SendResult> =
             validations.into_iter().map(to_status).map(|status| SendResult { status }).collect();
 
-        count_send(&results);
+        count_send(&self.counters, &results);
         results
     }
 }
@@ -405,15 +408,14 @@ fn send_status(
 }
 
 /// Counts a request by the best outcome among its messages.
-fn count_send(results: &[SendResult]) {
-    let counter = if results.iter().any(|it| matches!(it.status, SendStatus::Stored { .. })) {
-        metrics::counter!("tertulia_sends_total", "outcome" => "stored")
+fn count_send(counters: &Counters, results: &[SendResult]) {
+    if results.iter().any(|it| matches!(it.status, SendStatus::Stored { .. })) {
+        counters.stored_sends.increment(1);
     } else if results.iter().any(|it| matches!(it.status, SendStatus::Unknown(_))) {
-        metrics::counter!("tertulia_sends_total", "outcome" => "unknown")
+        metrics::counter!("tertulia_sends_total", "outcome" => "unknown").increment(1);
     } else {
-        metrics::counter!("tertulia_sends_total", "outcome" => "failed")
-    };
-    counter.increment(1);
+        metrics::counter!("tertulia_sends_total", "outcome" => "failed").increment(1);
+    }
 }
 
 fn check_batch(count: usize) -> BrokerResult<()> {

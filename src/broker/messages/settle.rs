@@ -1,6 +1,7 @@
 //! Settlement: decrypts receipts without a lookup and settles them in batches.
 
 use super::consumers::Consumers;
+use super::counters::Counters;
 use super::receipts::{Receipt, fingerprint};
 use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, Receiver};
 use super::replica_errors::ErrorTranslator;
@@ -175,6 +176,7 @@ pub struct Settler {
     browser: Arc<Browser>,
     purger: Arc<Purger>,
     receipts: Arc<ReceiptCipher>,
+    counters: Counters,
 }
 
 impl Settler {
@@ -198,6 +200,7 @@ impl Settler {
             browser: deps.replication.operations.browser.clone(),
             purger: deps.replication.operations.purger.clone(),
             receipts: deps.receipts.clone(),
+            counters: Counters::default(),
         }
     }
 
@@ -307,7 +310,7 @@ impl Settler {
             return Ok((statuses, self.receiver.receive(caller, source, request, || ()).await));
         }
 
-        metrics::counter!("tertulia_receives_total").increment(1);
+        self.counters.receives.increment(1);
         let (indexes, items): (PerMessage<_>, Vec<_>) = pending.on_time.drain(..).unzip();
         let info = pending.info.clone();
         let mut acks = CarriedAcks::new(items);
@@ -435,7 +438,7 @@ impl Settler {
         elapsed_ms: u64,
         translate: impl Fn(op::ReplicaError) -> BrokerError,
     ) -> SettleStatus {
-        count_settlement(action, outcome);
+        count_settlement(&self.counters, action, outcome);
         self.consumers.notify_consumer(receipt, action.extension_ms(), outcome);
 
         match outcome {
@@ -693,11 +696,9 @@ fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
     ))
 }
 
-fn count_settlement(action: Action, outcome: SettleOutcome) {
+fn count_settlement(counters: &Counters, action: Action, outcome: SettleOutcome) {
     if (action, outcome) == (Action::Ack, SettleOutcome::Done) {
-        // Literal labels are neither allocated nor hashed on each call.
-        return metrics::counter!("tertulia_settlements_total", "action" => "ack", "outcome" => "done")
-            .increment(1);
+        return counters.completed_acks.increment(1);
     }
 
     let action = match action {
