@@ -179,6 +179,11 @@ impl Records {
     /// Fetches the records for which this node may have missed a revocation. Usually there are
     /// none.
     pub(crate) async fn refresh(&self, keys: &[RecordKey]) -> BrokerResult<()> {
+        // If every record is fresh, there is no need to look up the owners.
+        if self.registers.is_fully_synced() {
+            return Ok(());
+        }
+
         for key in keys {
             self.registers.ensure_fresh(key).await.map_err(|error| map_change_error(&error))?;
         }

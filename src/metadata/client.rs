@@ -205,12 +205,16 @@ impl AcceptorClient {
     /// [`AcceptorClient::is_fresh`]). In the common case, all other members were synced recently,
     /// and the record's acceptors do not have to be looked up.
     pub(super) fn is_record_fresh(&self, key: &RecordKey) -> bool {
+        self.is_fully_synced() || (self.is_layout_fresh() && self.is_fresh(&self.view_of(key)))
+    }
+
+    /// Returns whether this node is a member that has synced with all other members recently.
+    pub(super) fn is_fully_synced(&self) -> bool {
         let all_synced_at = self.sync_times.lock().all_synced_at;
         let active = self.deps.layouts.current();
         let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
         let has_synced_all = active.peers.is_empty() || all_synced_at.is_some_and(is_current);
-        let has_synced_acceptors = || self.is_layout_fresh() && self.is_fresh(&self.view_of(key));
-        (has_synced_all && self.is_member()) || has_synced_acceptors()
+        has_synced_all && self.is_member()
     }
 
     /// Returns whether this node has synced with a read quorum of the acceptors recently, and so

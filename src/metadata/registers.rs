@@ -124,6 +124,11 @@ impl Registers {
         server::handler(Arc::clone(&self.client))
     }
 
+    /// Returns true if [`Self::ensure_fresh`] would have nothing to do for any record, as is usual.
+    pub fn is_fully_synced(&self) -> bool {
+        self.client.is_fully_synced()
+    }
+
     /// Ensures that the local catalog has missed no revocation of a record
     /// (RevocationsReachAllNodes). Sends no requests as long as the node is in sync with the
     /// record's acceptors.
