@@ -150,10 +150,7 @@ impl Catalog {
 
     /// Looks up a live user by id.
     pub fn user_by_id(&self, id: UserId) -> Option<(UserName, Arc<Record>)> {
-        let index = self.read();
-        let (name, key) = index.users.get(&id)?;
-        let record = index.records.get(key)?;
-        Some((name.clone(), Arc::clone(record.value())))
+        self.read().users.get(&id).cloned()
     }
 
     /// Looks up the live user with the lowest id that starts with `prefix`.

@@ -37,8 +37,8 @@ pub(super) struct Index {
     pub(super) records: BTreeMap<RecordKey, Versioned<Arc<Record>>>,
     /// The record keys and digests that are used to compare catalogs with other nodes.
     pub(super) buckets: Buckets,
-    /// Live users.
-    pub(super) users: BTreeMap<UserId, (UserName, RecordKey)>,
+    /// Live users. Every request reads its user several times, so this holds the record itself.
+    pub(super) users: BTreeMap<UserId, (UserName, Arc<Record>)>,
     /// Live users that are administrators and not disabled.
     pub(super) admins: BTreeSet<UserId>,
     /// Live and sealed queues and topics. A sealed one still has data until its name is free.
@@ -173,7 +173,7 @@ impl Index {
         }
     }
 
-    fn add_to_indexes(&mut self, key: &RecordKey, record: &Record) {
+    fn add_to_indexes(&mut self, key: &RecordKey, record: &Arc<Record>) {
         if let Some((user, bytes)) = memory_charge(record.state, &record.value) {
             self.record_bytes.resize(user, 0, bytes);
         }
@@ -207,7 +207,7 @@ impl Index {
         self.deleted_credentials.resize(owner, is_single_use(key.kind).into(), 0);
     }
 
-    fn add_live_record(&mut self, key: &RecordKey, record: &Record) {
+    fn add_live_record(&mut self, key: &RecordKey, record: &Arc<Record>) {
         if record.idle_seconds().is_some() {
             self.temporary_sources.insert(key.clone());
         }
@@ -218,7 +218,7 @@ impl Index {
         match &record.value {
             Value::User(user) => {
                 if let Some(name) = user_name(key) {
-                    self.users.insert(user.id, (name, key.clone()));
+                    self.users.insert(user.id, (name, Arc::clone(record)));
                 }
                 self.restore_credential_expiry(user.id);
                 if user.admin && !user.disabled {
