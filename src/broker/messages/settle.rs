@@ -399,6 +399,10 @@ impl Settler {
         for (batch, is_late) in
             [(take(&mut pending.on_time), false), (take(&mut pending.late), true)]
         {
+            if batch.is_empty() {
+                continue;
+            }
+
             let reasons = self.encrypt_reasons(&pending.info, &pending.settlements, &batch);
             let (indexes, items): (PerMessage<_>, Vec<_>) = batch.into_iter().unzip();
             let stream = &pending.info.stream;
