@@ -17,8 +17,13 @@ use tokio::sync::Mutex as AsyncMutex;
 /// number of units in use across the pool.
 pub fn is_fair(capacity: usize, total: usize, allocated: usize, additional: usize) -> bool {
     let free = capacity.saturating_sub(total);
-    total.saturating_add(additional) <= capacity / 2
+    fits_in_first_half(capacity, total, additional)
         || allocated.saturating_add(additional) <= free.div_ceil(4)
+}
+
+#[inline]
+fn fits_in_first_half(capacity: usize, total: usize, additional: usize) -> bool {
+    total.saturating_add(additional) <= capacity / 2
 }
 
 /// Returns whether a queue that holds `queued` bytes may take `additional` more, for a queue that
@@ -73,7 +78,9 @@ impl<K: Ord + Copy> Ledger<K> {
 
     /// Like [`Self::allows`], for a pool of the given capacity.
     pub fn allows_within(&self, capacity: usize, holder: K, additional: usize) -> bool {
-        is_fair(capacity, self.total, self.allocated(holder), additional)
+        // The first test usually decides, and needs no lookup.
+        fits_in_first_half(capacity, self.total, additional)
+            || is_fair(capacity, self.total, self.allocated(holder), additional)
     }
 
     /// Returns the amount allocated to one holder.
