@@ -158,6 +158,9 @@ impl Lookup {
 
     /// Returns the node to which this one would forward an operation on a live queue or topic.
     pub(crate) fn forwards_to(&self, record: &Record, needs_dispatcher: bool) -> Option<NodeId> {
+        if self.coordinator.layouts().is_single_node() {
+            return None;
+        }
         self.coordinator.forwards_to(&self.live_stream(record)?, needs_dispatcher)
     }
 
