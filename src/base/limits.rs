@@ -599,8 +599,8 @@ pub const DISK_SLOW_AFTER: Duration = Duration::from_secs(1);
 /// How long a commit or a read may take before the node is not ready and counts as down. Metric
 /// `tertulia_disk_stalled`.
 pub const DISK_STALLED_AFTER: Duration = Duration::from_secs(5);
-/// Maximum number of messages per second that a node gives an id before it forwards them. Further
-/// sends without a key are not retried if their replica fails.
+/// A node gives messages an id before it forwards them, unless it forwards more than this many per
+/// second. Sends without a key are then not retried if their replica fails.
 pub const SEND_IDS_PER_SECOND_MAX: usize = 500;
 /// A queue or topic that remembers this many deduplication keys accepts no more of those ids, so
 /// that they do not use up the keys that its owner's quotas allow.
@@ -630,17 +630,19 @@ pub const COMPARE_SLOTS_INTERVAL: Duration = Duration::from_secs(5);
 pub const SLOT_STREAMS_MAX: usize = 65_536;
 /// Maximum number of messages in one pull response. Client requests can wait behind one response.
 pub const PULL_MESSAGES_MAX: usize = 128;
-/// Maximum number of messages in a batch of coalesced sends, receives or settlements. Metric
+/// Maximum number of messages in a batch of combined sends, receives or settlements. Metric
 /// `tertulia_requests_coalesced_total`.
-pub const COALESCED_MESSAGES_MAX: usize = 256;
-/// Maximum time that a coalesced batch waits for the previous batch to be decided.
-pub const COALESCE_WAIT_MAX: Duration = Duration::from_millis(20);
-/// Maximum number of messages batched into one call to a replica. One send is always allowed.
-pub const PEER_BATCH_MESSAGES_MAX: usize = 512;
-/// Maximum total size of the messages batched into one call to a replica.
-pub const PEER_BATCH_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of bytes queued for one replica, which may be unresponsive. Further messages are
-/// not sent, and reach the replica through repair.
+pub const COMBINED_MESSAGES_MAX: usize = 256;
+/// Maximum time that a round waits for the earlier ones to reach a majority.
+pub const ROUND_WAIT_MAX: Duration = Duration::from_millis(20);
+/// Maximum time that an acknowledgment which nobody awaits waits for another request's round.
+pub const DEFERRED_ACK_DELAY: Duration = Duration::from_millis(50);
+/// Maximum total size of the requests in one round. One request is always allowed.
+pub const ROUND_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of rounds that one replica has not responded to, which leaves room for forwarded
+/// requests. Further ones are not sent, and reach the replica through repair.
+pub const ROUND_CALLS_MAX: usize = DATA_CALLS_MAX / 2;
+/// Like [`ROUND_CALLS_MAX`], for the total size of those rounds.
 pub const SEND_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum total size of the messages in one pull response. One message is always allowed.
 pub const PULL_BYTES_MAX: usize = 1 << 20;

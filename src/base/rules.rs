@@ -135,7 +135,7 @@ pub enum Rule {
     KeyedPublishSeesAllReaders,
     /// A retried keyed receive returns the messages that the first attempt leased.
     KeyedReceiveIsIdempotent,
-    /// Each keyed receive of a coalesced batch gets its own grant.
+    /// A keyed receive is not combined with others, so that it gets its own grant.
     KeyedReceivesAreNotMerged,
     /// A dispatcher runs the attempts of a keyed receive one at a time.
     KeyedReceivesAreSerialized,

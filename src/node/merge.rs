@@ -32,11 +32,11 @@ use tertulia_base::tasks::TaskRunner;
 use tertulia_broker::RegistrationPolicy;
 use tertulia_metadata::{Catalog, Draft, Layouts, Registers, recovery};
 use tertulia_protocol::layout::members::InitialLayout;
-use tertulia_protocol::op::{Request, VoterResponse};
+use tertulia_protocol::op::RoundResponse;
 use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Value};
 use tertulia_replication::Replication;
 use tertulia_replication::quorum::coordinator::StreamRef;
-use tertulia_replication::quorum::peers::{CallError, Peer, REPAIR_CALL};
+use tertulia_replication::quorum::peers::{CallError, EncodedRound, Peer, REPAIR_CALL, Role};
 use tertulia_replication::repair::{RepairError, Repairer};
 use tertulia_replication::replica::budget::MemoryBudget;
 use tertulia_replication::replica::corruption::CorruptionTracker;
@@ -96,9 +96,10 @@ struct RepairSource(Arc<Replica>);
 impl Peer for RepairSource {
     fn call(
         &self,
-        _: Arc<Request>,
+        _: EncodedRound,
+        _: Role,
         _: Duration,
-    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
+    ) -> BoxFuture<'static, Result<RoundResponse, CallError>> {
         Box::pin(async { Err(CallError::NotSent) })
     }
 

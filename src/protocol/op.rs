@@ -2,9 +2,11 @@
 //! variants may only be appended and struct fields must not change.
 
 mod purge;
+mod round;
 
 pub use crate::lease::{Failures, LeaseVote, ReleaseOutcome, SettleAction, SettleItem, SettleVote};
 pub use purge::{PurgeCursor, PurgePage, PurgeQuery};
+pub use round::{Round, RoundItem, RoundResponse, RoundVote};
 
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId, Position};
@@ -20,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::{Generation, Incarnation, NodeId, RequesterId, SubscriptionId};
+use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
 use tertulia_base::inline::InlineStr;
 use tertulia_base::spliced::Spliced;
 
@@ -34,16 +36,6 @@ pub enum QuorumOutcome {
     NotStored,
     /// No majority confirmed the write, so it may or may not take effect.
     Unknown,
-}
-
-/// Identifies the responding node. It is part of every vote.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Voter {
-    pub node: NodeId,
-    /// The node's incarnation, used to detect a restored data directory (RestoredNodesDoNotVote).
-    pub incarnation: Incarnation,
-    /// The commit that made the vote durable (FsyncPrecedesResponse).
-    pub commit: u64,
 }
 
 /// The fields common to all requests about a stream.
@@ -266,10 +258,11 @@ impl Request {
     pub fn size_hint(&self) -> usize {
         /// The overhead per request and per message, excluding payloads.
         const OVERHEAD_BYTES: usize = 128;
-        let payload_size = |dot: &LeaseDot| dot.envelope.as_ref().map_or(0, |it| it.size_hint());
+        let envelope_size = |it: &Arc<Envelope>| OVERHEAD_BYTES + it.encoded().len();
+        let payload_size = |dot: &LeaseDot| dot.envelope.as_ref().map_or(0, envelope_size);
         OVERHEAD_BYTES
             + match self {
-                Self::Store(op) => op.envelopes.iter().map(|it| it.size_hint()).sum(),
+                Self::Store(op) => op.envelopes.iter().map(envelope_size).sum(),
                 Self::Lease(op) => {
                     op.dots.iter().map(|dot| OVERHEAD_BYTES + payload_size(dot)).sum::<usize>()
                 }
@@ -289,13 +282,6 @@ pub enum SubscriptionOp {
     Put(SubscriptionSet),
     /// Backfills a new reader with messages that predate it.
     Backfill(SubscriptionId, Vec<Position>),
-}
-
-/// A replica's response, together with the node that sent it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VoterResponse {
-    pub voter: Voter,
-    pub response: Response,
 }
 
 /// The response to a [`Request`].

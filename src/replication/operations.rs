@@ -6,10 +6,9 @@
 //! - [`admin`] has all other operations, such as browse, purge, redrive and move.
 //!
 //! Each of these uses only those before it. They share `forward`, which runs an operation on
-//! another node, `coalescer`, which merges concurrent requests, `pacing` and `disk_reader`.
+//! another node, `pacing` and `disk_reader`.
 
 pub mod admin;
-mod coalescer;
 mod context;
 pub(crate) mod disk_reader;
 mod forward;

@@ -38,6 +38,7 @@ pub(super) mod store;
 pub mod stream_cell;
 mod sync_schedule;
 pub mod timers;
+pub(super) mod votes;
 
 use budget::MemoryBudget;
 use cache::LoadedStreams;
@@ -51,7 +52,6 @@ use slot_digests::SlotDigests;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use stream_cell::{ActiveCells, MaintenanceQueue, Side, StreamCell};
-use tertulia_base::boxed;
 use tertulia_base::clock::ServiceClock;
 use tertulia_base::env::Spawn;
 use tertulia_base::hlc::HlcClock;
@@ -64,12 +64,11 @@ use tertulia_base::tasks::{self, TaskRunner};
 use tertulia_metadata::{Catalog, Layouts};
 use tertulia_protocol::op::{
     Change, OpHeader, ReplicaError, Request, Response, Seal, SettleOp, SettleVote, SubscriptionOp,
-    Voter, VoterResponse,
 };
 use tertulia_protocol::paging::PageCache;
 use tertulia_protocol::stream::{ReaderMut, StoreLimits, Stream, StreamKind};
 use tertulia_protocol::time::{ClockOffset, Moment};
-use tertulia_store::{Admission, Flush, NoSpace, Store, StoreClosed, Ticket, WriteClass};
+use tertulia_store::{Admission, Flush, NoSpace, Store, Ticket, WriteClass};
 use timers::Timers;
 
 /// The outcome of the request is unknown, because the store has failed (FailedWritesAreFatal) or a
@@ -412,73 +411,6 @@ impl Replica {
         self.deps.store.submit(admission, row_ops(generation, stream, changes))
     }
 
-    /// Waits until the commit is durable, then builds the reply (FsyncPrecedesResponse).
-    pub(super) async fn reply(
-        &self,
-        ticket: impl Future<Output = Result<u64, StoreClosed>>,
-        response: Response,
-    ) -> Result<VoterResponse, StoreFailed> {
-        let commit = ticket.await.map_err(|_| StoreFailed)?;
-        let voter = Voter { node: self.deps.node, incarnation: self.deps.incarnation, commit };
-        Ok(VoterResponse { voter, response })
-    }
-
-    /// Builds the reply to a request that was rejected without any effect.
-    pub fn reject(&self, error: ReplicaError) -> VoterResponse {
-        let commit = self.deps.store.commit_number();
-        let voter = Voter { node: self.deps.node, incarnation: self.deps.incarnation, commit };
-        VoterResponse { voter, response: Response::Rejected(error) }
-    }
-
-    /// Handles a request from a local or remote coordinator.
-    ///
-    /// # Errors
-    /// Returns [`StoreFailed`] if the outcome of the request is unknown.
-    #[boxed]
-    pub async fn handle(&self, request: &Request) -> Result<VoterResponse, StoreFailed> {
-        let vote = self.handle_with_flush(request, Flush::Now);
-        tasks::catch_interruption(vote).await.unwrap_or(Err(StoreFailed))
-    }
-
-    /// Like [`Self::handle`], but `flush` controls when a single Store, Lease or Settle is synced,
-    /// and thus when it gets its reply.
-    pub(super) async fn handle_with_flush(
-        &self,
-        request: &Request,
-        flush: Flush,
-    ) -> Result<VoterResponse, StoreFailed> {
-        let _request_guard = self.deps.layouts.start_request();
-        if let Err(error) = self.check_member() {
-            return Ok(self.reject(error));
-        }
-
-        let Request::Batch(requests) = request else {
-            return match self.apply(request, flush).await {
-                Ok((ticket, response)) => {
-                    self.reply(self.store().wait_durable(ticket, flush), response).await
-                }
-                Err(error) => Ok(self.reject(error)),
-            };
-        };
-
-        let mut responses = Vec::with_capacity(requests.len());
-        let mut tickets = Vec::new();
-        for request in requests {
-            let result = self.apply(request, Flush::Now).await;
-            responses.push(result.map_or_else(Response::Rejected, |(ticket, response)| {
-                tickets.push(ticket);
-                response
-            }));
-        }
-
-        // Commits become durable in order, so this barrier covers all of them.
-        let last = self.deps.store.barrier();
-        for ticket in tickets {
-            ticket.await.map_err(|_| StoreFailed)?;
-        }
-        self.reply(last, Response::Batch(responses)).await
-    }
-
     async fn apply(
         &self,
         request: &Request,
@@ -510,7 +442,7 @@ impl Replica {
             Request::ListRetrying(header, reader, dots, max) => {
                 self.list_retrying(header, *reader, dots.as_deref(), *max).await
             }
-            // `handle_with_flush` has unpacked the outer batch, and batches cannot be nested.
+            // `vote` has unpacked the outer batch, and batches cannot be nested.
             Request::Batch(_) => Err(ReplicaError::Behind),
         }
     }

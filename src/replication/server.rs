@@ -1,9 +1,12 @@
 //! RPC handlers for other nodes' requests about streams.
 
+mod slow_sends;
+
 use super::operations::Operations;
 use super::operations::receive::carried_acks::CarriedAcks;
 use super::operations::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
-use super::operations::send::{NewMessage, SendParams, Sender};
+use super::operations::send::{SendParams, StoreOutcome};
+use super::operations::wire::send::SendRequest;
 use super::operations::wire::{ForwardRequest, ForwardResult, StreamVersion};
 use super::quorum::coordinator::{CATCH_UP_DELAY, Coordinator, StreamRef};
 use super::quorum::deadline::Deadline;
@@ -13,13 +16,14 @@ use super::repair::{RepairRequest, RepairResponse};
 use super::replica::Replica;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
+use slow_sends::{RunningSend, SlowSends};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::encode::encode_exact;
 use tertulia_base::ids::{Generation, RequesterId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::rpc::Handler;
-use tertulia_protocol::op::{ReplicaError, Request, VoterResponse};
+use tertulia_protocol::op::{ReplicaError, Round};
 use tertulia_protocol::record::Record;
 use tertulia_store::Flush;
 
@@ -28,6 +32,7 @@ struct ForwardServer {
     coordinator: Arc<Coordinator>,
     replica: Arc<Replica>,
     operations: Arc<Operations>,
+    slow_sends: SlowSends,
 }
 
 impl ForwardServer {
@@ -96,19 +101,19 @@ impl ForwardServer {
 
     async fn serve_send(
         &self,
-        target: StreamVersion,
+        send: Arc<SendRequest>,
         deadline: Deadline,
-        sender: &Sender,
-        messages: Vec<NewMessage>,
-        all_replicas: bool,
-    ) -> Result<ForwardResult, ReplicaError> {
+    ) -> Result<Vec<StoreOutcome>, ReplicaError> {
+        let SendRequest { stream: target, sender, messages, all_replicas } =
+            Arc::unwrap_or_clone(send);
+
         // The send may be the copy of a move, whose original stays unless it is confirmed.
         let _token = self.replica.tasks().delay_stop().ok_or(ReplicaError::Behind)?;
         let stream = self.resolve_target(target, deadline).await?;
-        let params = SendParams { stream: &stream, sender, all_replicas };
+        let params = SendParams { stream: &stream, sender: &sender, all_replicas };
         let stored = self.operations.sends.admit(params, messages).await;
         self.schedule_links(&stream);
-        Ok(ForwardResult::Stored(stored))
+        Ok(stored)
     }
 
     /// Runs a forwarded receive. Fails with `Behind` if another replica may do better.
@@ -156,7 +161,7 @@ impl ForwardServer {
 
     /// Runs an operation that another node forwarded, within its remaining time.
     async fn run(
-        &self,
+        self: &Arc<Self>,
         operation: ForwardRequest,
         deadline: Deadline,
     ) -> Result<ForwardResult, ReplicaError> {
@@ -164,8 +169,19 @@ impl ForwardServer {
         let resolve = |target| self.resolve_target(target, deadline);
 
         Ok(match operation {
-            ForwardRequest::Store(target, sender, messages, all_replicas) => {
-                self.serve_send(target, deadline, &sender, messages, all_replicas).await?
+            ForwardRequest::Store(send) => {
+                ForwardResult::Stored(self.serve_send(send, deadline).await?)
+            }
+            ForwardRequest::StoreEach(sends) => {
+                let serve = |send| {
+                    let server = self.clone();
+                    Box::pin(async move { server.serve_send(send, deadline).await }) as RunningSend
+                };
+                let sends = sends.into_iter().map(serve).collect();
+                ForwardResult::StoredEach(self.slow_sends.run_all(sends, deadline).await)
+            }
+            ForwardRequest::AwaitSend(id) => {
+                ForwardResult::SendFinished(self.slow_sends.finish(id).await)
             }
             ForwardRequest::StoreCopies(target, envelopes) => {
                 let stream = resolve(target).await?;
@@ -279,6 +295,10 @@ pub fn forward_handler(coordinator: &Arc<Coordinator>, operations: &Arc<Operatio
         coordinator: coordinator.clone(),
         replica: coordinator.replica().clone(),
         operations: operations.clone(),
+        slow_sends: SlowSends::new(
+            coordinator.replica().spawn().clone(),
+            coordinator.deps.rng.clone(),
+        ),
     });
     Arc::new(move |body: Bytes, time_left: Duration| {
         let server = server.clone();
@@ -315,15 +335,12 @@ pub fn replica_handlers(replica: &Arc<Replica>) -> [(u16, Handler); 2] {
 }
 
 fn replica_handler(replica: Arc<Replica>, flush: Flush) -> Handler {
-    Arc::new(move |body: Bytes, _time_left| {
+    Arc::new(move |body: Bytes, time_left| {
         let replica = replica.clone();
         Box::pin(async move {
-            let Ok(request) = decode::<Request>(body) else {
-                // The request is malformed. Reject it before writing anything.
-                return Some(encode_reply(&replica.reject(ReplicaError::ViewChanged)));
-            };
-            let reply = replica.handle_with_flush(&request, flush).await.ok()?;
-            Some(encode_reply(&reply))
+            let round = decode::<Round>(body).ok()?;
+            let response = replica.handle_round(round, time_left, flush).await;
+            Some(encode_exact(&response).into())
         })
     })
 }
@@ -332,9 +349,4 @@ fn replica_handler(replica: Arc<Replica>, flush: Flush) -> Handler {
 /// the request waits.
 fn decode<T: DeserializeOwned>(body: Bytes) -> postcard::Result<T> {
     postcard::from_bytes(&body)
-}
-
-fn encode_reply(reply: &VoterResponse) -> Bytes {
-    // `Bytes` would need a second allocation to remember unused capacity.
-    encode_exact(reply).into()
 }

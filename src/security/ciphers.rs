@@ -39,21 +39,19 @@ pub(super) fn encrypt_into(
     let start = out.len();
     out.reserve(plaintext.len() + TAG_BYTES);
     out.extend_from_slice(plaintext);
-    encrypt_in_place(cipher, nonce, aad, out, start);
+    let tag = encrypt_in_place(cipher, nonce, aad, &mut out[start..]);
+    out.extend_from_slice(&tag);
 }
 
-/// Encrypts the bytes of `out` from `start` on, and appends the tag.
+/// Encrypts `bytes`, and returns the tag.
 pub(super) fn encrypt_in_place(
     cipher: &Aes256Gcm,
     nonce: &[u8; NONCE_BYTES],
     aad: &[u8],
-    out: &mut Vec<u8>,
-    start: usize,
-) {
-    let tag = cipher
-        .encrypt_inout_detached(nonce.into(), aad, (&mut out[start..]).into())
-        .expect("the plaintext is far below the 64 GiB limit of AES-GCM");
-    out.extend_from_slice(&tag);
+    bytes: &mut [u8],
+) -> [u8; TAG_BYTES] {
+    let tag = cipher.encrypt_inout_detached(nonce.into(), aad, bytes.into());
+    tag.expect("the plaintext is far below the 64 GiB limit of AES-GCM").into()
 }
 
 /// Decrypts `ciphertext`. Returns `None` if the key, nonce, associated data or ciphertext fails

@@ -9,29 +9,16 @@ use tertulia_base::ids::{Generation, Incarnation, NodeId, UserId};
 use tertulia_base::inline::InlineBytes;
 use tertulia_base::rng::Rng;
 use tertulia_protocol::crdt::dot::{DedupKey, Dot};
-use tertulia_protocol::message::envelope::{Content, Envelope, GroupHash, Header, Original};
-use tertulia_protocol::message::format::Format;
+use tertulia_protocol::message::envelope::{ClearFields, Content, Envelope, GroupHash, Header};
 
 /// The number of low sequence number bits that share a subkey. One subkey thus encrypts 2^20
 /// messages, far below NIST's limit of 2^32 for random nonces.
 const SUBKEY_SEQ_BITS: u32 = 20;
 
-/// The most unused capacity with which a plaintext's buffer is reused for the ciphertext, which is
-/// charged only for its length.
-const SPARE_BYTES_MAX: usize = 128;
-
 const MESSAGE_LABEL: &[u8; 18] = b"tertulia/1 message";
 const REASON_LABEL: &[u8; 17] = b"tertulia/1 reason";
 const SCHEDULE_LABEL: &[u8; 19] = b"tertulia/1 schedule";
 const WEBHOOK_LABEL: &[u8; 18] = b"tertulia/1 webhook";
-
-/// An encrypted message.
-struct Ciphertext {
-    /// The random nonce, which is stored next to the bytes.
-    nonce: [u8; 12],
-    /// The encrypted content, 16 bytes longer than the plaintext.
-    bytes: Vec<u8>,
-}
 
 /// Identifies a subkey of a data key. Consecutive messages from one incarnation share a subkey.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,22 +28,19 @@ pub(super) struct SubkeyId {
     epoch: u64,
 }
 
-/// Encrypts a message for the stream with this key and generation. `plaintext` is the output of
-/// [`Content::to_bytes`], and `original` is set if the message is a keyed copy.
+/// Encrypts a message for the stream with this key and generation.
 pub fn encrypt_envelope(
-    format: Format,
     key: &DataKey,
     generation: Generation,
-    header: Header,
-    original: Option<Arc<Original>>,
-    plaintext: Vec<u8>,
+    fields: ClearFields,
+    content: &Content,
     rng: &dyn Rng,
 ) -> Envelope {
-    let nonce = [0; NONCE_BYTES];
-    let envelope = Envelope { format, header, nonce, ciphertext: Default::default(), original };
-    let aad = envelope.associated_data(generation);
-    let encrypted = encrypt_message(key, &envelope.header.dot, &aad, plaintext, rng);
-    Envelope { nonce: encrypted.nonce, ciphertext: encrypted.bytes.into(), ..envelope }
+    let dot = fields.header.dot;
+    let nonce = rng.bytes();
+    Envelope::encrypt(fields, generation, nonce, content, |aad, plaintext| {
+        encrypt_message(key, &dot, aad, &nonce, plaintext)
+    })
 }
 
 /// Reverses [`encrypt_envelope`]. Returns `None` if authentication fails, which callers must treat
@@ -68,29 +52,20 @@ pub fn decrypt_envelope(
 ) -> Option<Content> {
     let dot = &envelope.header.dot;
     let aad = envelope.associated_data(generation);
-    let plaintext = decrypt_message(key, dot, &aad, &envelope.nonce, &envelope.ciphertext)?;
+    let plaintext = decrypt_message(key, dot, &aad, envelope.nonce(), envelope.ciphertext())?;
     Content::from_bytes(envelope.format, &plaintext)
 }
 
-/// Encrypts a message's content. `aad` must cover every field that is stored unencrypted with the
-/// message. Decryption needs the same `dot` and `aad`.
+/// Encrypts a message's content in place, and returns the tag. `aad` must cover every field that is
+/// stored unencrypted with the message. Decryption needs the same `dot` and `aad`.
 fn encrypt_message(
     key: &DataKey,
     dot: &Dot,
     aad: &[u8],
-    mut plaintext: Vec<u8>,
-    rng: &dyn Rng,
-) -> Ciphertext {
-    let nonce = rng.bytes();
-    let cipher = message_cipher(key, dot);
-    let full_aad = associated_data(dot, aad);
-    if (TAG_BYTES..=SPARE_BYTES_MAX).contains(&(plaintext.capacity() - plaintext.len())) {
-        ciphers::encrypt_in_place(&cipher, &nonce, &full_aad, &mut plaintext, 0);
-        return Ciphertext { nonce, bytes: plaintext };
-    }
-    let mut bytes = Vec::new();
-    ciphers::encrypt_into(&cipher, &nonce, &full_aad, &plaintext, &mut bytes);
-    Ciphertext { nonce, bytes }
+    nonce: &[u8; NONCE_BYTES],
+    content: &mut [u8],
+) -> [u8; TAG_BYTES] {
+    ciphers::encrypt_in_place(&message_cipher(key, dot), nonce, &associated_data(dot, aad), content)
 }
 
 /// Reverses [`encrypt_message`]. Returns `None` if authentication fails.
@@ -260,8 +235,9 @@ mod tests {
     use tertulia_protocol::crdt::dot::{DedupWindow, KeyedId};
     use tertulia_protocol::failure::{FailureKind, LastError};
     use tertulia_protocol::message::envelope::{
-        Body, DeadLetterInfo, DeadLetterReason, Reason, StoredMessage,
+        Body, DeadLetterInfo, DeadLetterReason, Original, Reason, StoredMessage,
     };
+    use tertulia_protocol::message::format::Format;
     use zeroize::Zeroizing;
 
     fn dot(node: u64, incarnation: u64, seq: u64) -> Dot {
@@ -270,6 +246,24 @@ mod tests {
 
     fn fixed_key() -> DataKey {
         DataKey::from_bytes(Zeroizing::new([5; 32]))
+    }
+
+    struct Ciphertext {
+        nonce: [u8; 12],
+        bytes: Vec<u8>,
+    }
+
+    fn encrypt(
+        key: &DataKey,
+        dot: &Dot,
+        aad: &[u8],
+        mut bytes: Vec<u8>,
+        rng: &dyn Rng,
+    ) -> Ciphertext {
+        let nonce = rng.bytes();
+        let tag = encrypt_message(key, dot, aad, &nonce, &mut bytes);
+        bytes.extend(tag);
+        Ciphertext { nonce, bytes }
     }
 
     struct ConstantRng;
@@ -288,7 +282,7 @@ mod tests {
         ) {
             let key = fixed_key();
             let dot = dot(node, incarnation, seq);
-            let encrypted = encrypt_message(&key, &dot, &aad, plaintext.clone(), &SystemRng);
+            let encrypted = encrypt(&key, &dot, &aad, plaintext.clone(), &SystemRng);
             prop_assert_eq!(encrypted.bytes.len(), plaintext.len() + 16);
             // Decrypt with a clone of the key, and with a key whose cache is empty.
             for key in [key.clone(), fixed_key()] {
@@ -300,7 +294,7 @@ mod tests {
         #[test]
         fn tampered_message_is_rejected(index in 0usize..(12 + 100 + 16), bit in 0u32..8) {
             let key = fixed_key();
-            let mut encrypted = encrypt_message(&key, &dot(1, 2, 3), b"a", vec![9; 100], &SystemRng);
+            let mut encrypted = encrypt(&key, &dot(1, 2, 3), b"a", vec![9; 100], &SystemRng);
             match index.checked_sub(12) {
                 None => encrypted.nonce[index] ^= 1 << bit,
                 Some(index) => encrypted.bytes[index] ^= 1 << bit,
@@ -314,7 +308,7 @@ mod tests {
     fn wrong_dot_key_or_associated_data_is_rejected() {
         let key = fixed_key();
         let original = dot(1, 2, 3);
-        let encrypted = encrypt_message(&key, &original, b"ad", b"plain".to_vec(), &SystemRng);
+        let encrypted = encrypt(&key, &original, b"ad", b"plain".to_vec(), &SystemRng);
         let decrypt = |key: &DataKey, dot: &Dot, aad: &[u8]| {
             decrypt_message(key, dot, aad, &encrypted.nonce, &encrypted.bytes)
         };
@@ -353,8 +347,7 @@ mod tests {
         }
         // The reason uses a different key than the message, so the ciphertexts differ even with the
         // same nonce and associated data.
-        let message_bytes =
-            encrypt_message(&key, &original, b"", b"why".to_vec(), &ConstantRng).bytes;
+        let message_bytes = encrypt(&key, &original, b"", b"why".to_vec(), &ConstantRng).bytes;
         assert_ne!(
             encrypt_reason(&key, &original, &associated_data(&original, b""), b"why", &ConstantRng)
                 [12..],
@@ -363,27 +356,14 @@ mod tests {
     }
 
     #[test]
-    fn plaintext_buffer_is_reused_unless_it_is_oversized() {
-        let key = fixed_key();
-        let encrypt = |bytes| encrypt_message(&key, &dot(1, 2, 3), &[], bytes, &ConstantRng).bytes;
-        let plaintext = Content::new(Body::Text("x".repeat(1_000))).to_bytes();
-        let address = plaintext.as_ptr();
-        let mut oversized = plaintext.clone();
-        oversized.reserve(1_000);
-        let in_place = encrypt(plaintext);
-        assert_eq!(in_place.as_ptr(), address);
-        let copied = encrypt(oversized);
-        assert_eq!(copied.capacity(), copied.len());
-        assert_eq!(copied, in_place);
-    }
-
-    #[test]
     fn ciphertext_is_randomized_and_mac_is_deterministic() {
         let key = fixed_key();
-        let first = encrypt_message(&key, &dot(1, 2, 3), b"", b"plain".to_vec(), &SystemRng);
-        let second = encrypt_message(&key, &dot(1, 2, 3), b"", b"plain".to_vec(), &SystemRng);
-        assert_ne!(first.nonce, second.nonce);
-        assert_ne!(first.bytes, second.bytes);
+        let fields = ClearFields { format: Format::V1, header: golden_header(), original: None };
+        let [first, second] = [fields.clone(), fields].map(|fields| {
+            encrypt_envelope(&key, Generation([9; 16]), fields, &golden_content(), &SystemRng)
+        });
+        assert_ne!(first.nonce(), second.nonce());
+        assert_ne!(first.ciphertext(), second.ciphertext());
         assert_eq!(content_mac(&key, &[b"plain"]), content_mac(&fixed_key(), &[b"plain"]));
         assert_ne!(content_mac(&key, &[b"ab", b"c"]), content_mac(&key, &[b"a", b"bc"]));
         let other = DataKey::generate(&SystemRng);
@@ -396,13 +376,8 @@ mod tests {
     fn ciphertext_and_mac_match_golden_values() {
         let key = fixed_key();
         assert_eq!(hex(&content_mac(&key, &[b"ab", b"c"])), GOLDEN_MAC);
-        let encrypted = encrypt_message(
-            &key,
-            &dot(1, 2, (3 << 20) | 4),
-            b"ad",
-            b"plain".to_vec(),
-            &ConstantRng,
-        );
+        let encrypted =
+            encrypt(&key, &dot(1, 2, (3 << 20) | 4), b"ad", b"plain".to_vec(), &ConstantRng);
         assert_eq!(encrypted.nonce, [7; 12]);
         assert_eq!(hex(&encrypted.bytes), GOLDEN_CIPHERTEXT);
     }
@@ -470,15 +445,9 @@ mod tests {
             dot: dot(2, 3, 4).derive_copy(LinkId([12; 16]), 1),
             dead_letter_link: Some(LinkId([13; 16])),
         };
-        let envelope = encrypt_envelope(
-            Format::V1,
-            &key,
-            generation,
-            golden_header(),
-            Some(Arc::new(original)),
-            golden_content().to_bytes(),
-            &ConstantRng,
-        );
+        let original = Some(Arc::new(original));
+        let fields = ClearFields { format: Format::V1, header: golden_header(), original };
+        let envelope = encrypt_envelope(&key, generation, fields, &golden_content(), &ConstantRng);
 
         let message = StoredMessage { received_ms: -7, envelope: Arc::new(envelope) };
         let row = message.to_bytes();

@@ -75,6 +75,7 @@ use queue::QueueSender;
 use space::Space;
 use std::io;
 use std::ops::Bound;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -469,16 +470,19 @@ impl Store {
         self.send(Some(admission), ops, true)
     }
 
-    /// Waits for the ticket of a submission that was [admitted with this flush
-    /// mode](Admission::with_flush).
-    ///
-    /// # Errors
-    /// Returns [`StoreClosed`] if the store stops first.
+    /// Starts the commit of the submissions that were [admitted](Admission::with_flush) with
+    /// [`Flush::Within`].
+    pub fn flush(&self) {
+        self.queue.wake();
+    }
+
+    /// Awaits `commit`, which waits for the ticket of such a submission, and flushes once the delay
+    /// of `flush` has passed.
     #[inline]
-    pub async fn wait_durable(&self, ticket: Ticket, flush: Flush) -> Result<u64, StoreClosed> {
+    pub async fn wait_durable<F: Future>(&self, commit: F, flush: Flush) -> F::Output {
         match flush {
-            Flush::Now => ticket.await,
-            Flush::Within(max_delay) => self.queue.await_deferred_commit(max_delay, ticket).await,
+            Flush::Now => commit.await,
+            Flush::Within(delay) => self.queue.await_deferred_commit(delay, pin!(commit)).await,
         }
     }
 

@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, oneshot};
 pub enum Flush {
     /// As soon as the writer is idle.
     Now,
-    /// With the next commit. If none happens within this delay, [`super::Store::wait_durable`]
-    /// triggers one.
+    /// With the next commit, or when [`super::Store::flush`] is called. If neither happens within
+    /// this delay, [`super::Store::wait_durable`] triggers a commit.
     Within(Duration),
 }
 
@@ -73,7 +73,7 @@ impl QueueSender {
         Ok(())
     }
 
-    fn wake(&self) {
+    pub(super) fn wake(&self) {
         // An error means that a wakeup is already pending, or that the writer is closing and drains
         // the queue anyway.
         let _ = self.wakeup.try_send(());

@@ -33,6 +33,12 @@ impl InFlight {
     /// Waits until nothing is in flight.
     pub async fn wait_idle(&self) {
         self.0.wait().await;
+
+        // A round yields twice before it calls the replicas, and is not counted meanwhile.
+        for _ in 0..3 {
+            tokio::task::yield_now().await;
+            self.0.wait().await;
+        }
     }
 }
 

@@ -39,11 +39,11 @@ use tertulia_protocol::layout::changes::LayoutCommand;
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::placement::Placement;
 use tertulia_protocol::layout::versions::Layout;
-use tertulia_protocol::message::envelope::{Body, Content, Envelope, Header};
+use tertulia_protocol::message::envelope::{Body, ClearFields, Content, Envelope, Header};
 use tertulia_protocol::message::format::Format;
 use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, Reasons, ReplicaError, Request, Response,
-    Seal, SealScope, SettleAction, SettleItem, SettleOp, StoreOp, VoterResponse,
+    Round, RoundResponse, RoundVote, Seal, SealScope, SettleAction, SettleItem, SettleOp, StoreOp,
 };
 use tertulia_protocol::record::{
     DeletionState, Filter, Kind, Queue, QueueInit, Record, RecordKey, RecordState, TopicInit, Value,
@@ -73,7 +73,9 @@ use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_replication::operations::wire::{FORWARD_CALL, ForwardRequest, ForwardResult};
 use tertulia_replication::quorum::coordinator::{Coordinator, CoordinatorDeps, StreamRef};
 use tertulia_replication::quorum::deadline::Deadline;
-use tertulia_replication::quorum::peers::{CallError, Peer, Peers, REPAIR_CALL, RemotePeer};
+use tertulia_replication::quorum::peers::{
+    CallError, EncodedRound, Peer, Peers, REPAIR_CALL, RemotePeer, Role,
+};
 use tertulia_replication::repair::{
     RepairError, RepairRequest, RepairResponse, Repairer, SourceCompleteness,
 };
@@ -160,9 +162,10 @@ struct LinkPeer(Arc<Link>);
 impl Peer for LinkPeer {
     fn call(
         &self,
-        request: Arc<Request>,
+        round: EncodedRound,
+        _: Role,
         deadline: Duration,
-    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
+    ) -> BoxFuture<'static, Result<RoundResponse, CallError>> {
         let link = self.0.clone();
         Box::pin(async move {
             // The replica is down, and the caller cannot know whether the request reached it.
@@ -170,18 +173,21 @@ impl Peer for LinkPeer {
                 return Err(CallError::Lost);
             }
             let peer = link.peer.lock().unwrap().clone().ok_or(CallError::NotSent)?;
-            let reply = link.in_flight.track(peer.call(request.clone(), deadline)).await;
+            let reply =
+                link.in_flight.track(peer.call(round.clone(), Role::Needed, deadline)).await;
             link.response_count.fetch_add(1, Ordering::SeqCst);
             link.changed.notify_waiters();
             if link.is_duplicating.load(Ordering::SeqCst) {
-                let second = peer.call(request, deadline).await?;
+                let second = peer.call(round, Role::Needed, deadline).await?;
                 // The first call stores the messages and the second finds them already stored. Both
                 // must report success.
-                let summarize = |response: &Response| match response {
-                    Response::Stored(votes) => format!("{} stored", votes.len()),
+                let summarize = |vote: &RoundVote| match vote {
+                    RoundVote::Cast(Response::Stored(votes)) => format!("{} stored", votes.len()),
                     other => format!("{other:?}"),
                 };
-                assert_eq!(summarize(&second.response), summarize(&reply.clone()?.response));
+                let [first, second] = [reply.clone()?, second]
+                    .map(|it| it.votes.iter().map(summarize).collect::<Vec<_>>());
+                assert_eq!(first, second);
             }
             link.wait_until(|| !link.is_held.load(Ordering::SeqCst)).await;
             let delay = *link.vote_delay.lock().unwrap();
@@ -190,7 +196,7 @@ impl Peer for LinkPeer {
             }
             let mut reply = reply?;
             if link.is_spoofed.load(Ordering::SeqCst) {
-                reply.voter.node = NodeId(99);
+                reply.voter = NodeId(99);
             }
             Ok(reply)
         })
@@ -951,7 +957,7 @@ impl ReplicaCluster {
             dots: vec![LeaseDot::without_payload(position)],
             failures: Vec::new(),
         };
-        match replica.handle(&Request::Lease(op)).await.unwrap().response {
+        match replica.handle(&Request::Lease(op)).await.unwrap() {
             Response::Leased(votes) => votes[0],
             other => panic!("{other:?}"),
         }
@@ -975,7 +981,7 @@ impl ReplicaCluster {
             items: vec![item],
             reasons: Reasons::new(),
         };
-        replica.handle(&Request::Settle(op)).await.unwrap().response
+        replica.handle(&Request::Settle(op)).await.unwrap()
     }
 
     /// Returns the nodes that replicate the stream, in preference order, and the remaining nodes.
@@ -1248,7 +1254,7 @@ impl ReplicaCluster {
         let requester = RequesterId([8; 16]);
         for Member { replica, stream, .. } in &self.0.members {
             let withdraw = Request::Withdraw(stream.header(), SubscriptionId::QUEUE, requester);
-            let response = replica.handle(&withdraw).await.unwrap().response;
+            let response = replica.handle(&withdraw).await.unwrap();
             assert!(matches!(response, Response::BallotsRejected(_)), "{response:?}");
         }
         let target = postcard::to_stdvec(&(STREAM, 1_u64)).unwrap();
@@ -1600,7 +1606,7 @@ impl ReplicaCluster {
         let Member { replica, stream, .. } = &self.0.members[node];
         let seal = Seal { record_version: 1, scope: SealScope::All, name: "q".into() };
         let sealed = replica.handle(&Request::Seal(stream.header(), seal)).await.unwrap();
-        assert_eq!(sealed.response, Response::Sealed);
+        assert_eq!(sealed, Response::Sealed);
     }
 
     /// Sends a message through a node, which acts as if it had version `record_version` of the
@@ -1635,7 +1641,9 @@ impl ReplicaCluster {
         else {
             unreachable!()
         };
-        Arc::make_mut(&mut op.envelopes[0]).header.dedup = Some(window);
+        let mut fields = ClearFields::clone(&op.envelopes[0]);
+        fields.header.dedup = Some(window);
+        op.envelopes = vec![Arc::new(Envelope::new(fields, [0; 12], &[1]))];
         replica.handle(&Request::Store(op)).await.unwrap();
     }
 
@@ -1650,7 +1658,7 @@ impl ReplicaCluster {
     }
 
     async fn store_with_header(&self, node: usize, op_header: OpHeader, dot: Dot) -> Response {
-        self.0.members[node].replica.handle(&store_request(op_header, dot)).await.unwrap().response
+        self.0.members[node].replica.handle(&store_request(op_header, dot)).await.unwrap()
     }
 
     /// Sends a store request from node 0 to `node`, treating it as a spare replica. Returns the
@@ -1659,9 +1667,23 @@ impl ReplicaCluster {
         let Member { replica, stream, .. } = &self.0.members[node];
         let peer = self.0.members[0].links[node].peer.lock().unwrap().clone().unwrap();
         let request = Arc::new(store_request(stream.header(), dot));
-        let reply = peer.call_as_spare(request, Duration::from_secs(10)).await.unwrap();
+        let round = EncodedRound::new(&Round::of(request));
+        let mut reply = peer.call(round, Role::Spare, Duration::from_secs(10)).await.unwrap();
+        let RoundVote::Cast(response) = reply.votes.remove(0) else { panic!("expected a vote") };
         let stored = replica.store().keys(Table::Messages, Bound::Unbounded, Bound::Unbounded, 10);
-        (reply.response, stored.unwrap().len())
+        (response, stored.unwrap().len())
+    }
+
+    /// Sends a round from node 0 to `node`, and returns its votes.
+    pub async fn send_round(&self, node: usize, round: &Round) -> Vec<RoundVote> {
+        let peer = self.0.members[0].links[node].peer.lock().unwrap().clone().unwrap();
+        let call = peer.call(EncodedRound::new(round), Role::Needed, Duration::from_secs(10));
+        call.await.unwrap().votes
+    }
+
+    /// Returns how many rounds and forwarded calls of `from` the node `to` has responded to.
+    pub fn response_count(&self, from: usize, to: usize) -> usize {
+        self.0.members[from].links[to].response_count.load(Ordering::SeqCst)
     }
 
     /// Makes a node seal the stream against sends and count its messages.
@@ -1676,13 +1698,13 @@ impl ReplicaCluster {
     /// Returns one replica's response to a stats request, which changes nothing.
     pub async fn stats_at(&self, node: usize) -> Response {
         let Member { replica, stream, .. } = &self.0.members[node];
-        replica.handle(&Request::Stats(stream.header())).await.unwrap().response
+        replica.handle(&Request::Stats(stream.header())).await.unwrap()
     }
 
     /// Returns the number of messages on one replica.
     pub async fn count(&self, node: usize) -> u64 {
         let request = Request::Stats(self.0.members[node].stream.header());
-        match self.0.members[node].replica.handle(&request).await.unwrap().response {
+        match self.0.members[node].replica.handle(&request).await.unwrap() {
             Response::Count(count) => count,
             // The node is not a replica and rejects the request, so read its data directly.
             Response::Rejected(ReplicaError::NotMember) => {
@@ -1695,15 +1717,10 @@ impl ReplicaCluster {
 }
 
 /// Builds a request to store one message whose payload cannot be decrypted.
-fn store_request(op_header: OpHeader, dot: Dot) -> Request {
+pub fn store_request(op_header: OpHeader, dot: Dot) -> Request {
     let hlc = Hlc { wall_ms: SystemClock.wall_ms(), logical: 0, node: NodeId(0) };
     let header = Header::new((hlc, dot), UserId([1; 16]), [0; 32]);
-    let envelope = Arc::new(Envelope {
-        format: Format::V1,
-        header,
-        nonce: [0; 12],
-        ciphertext: vec![1].into(),
-        original: None,
-    });
+    let fields = ClearFields { format: Format::V1, header, original: None };
+    let envelope = Arc::new(Envelope::new(fields, [0; 12], &[1]));
     Request::Store(StoreOp { header: op_header, envelopes: vec![envelope], closed: DotSet::new() })
 }

@@ -28,13 +28,18 @@ use tertulia_replication::operations::admin::browse::Browser;
 use tertulia_replication::operations::admin::purge::Purger;
 use tertulia_replication::operations::admin::workers::{Activity, WorkerHandle};
 use tertulia_replication::operations::receive::carried_acks::CarriedAcks;
-use tertulia_replication::operations::settle::{SettleOutcome, Settlements};
+use tertulia_replication::operations::settle::{SettleOutcome, Settlements, Timing};
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::replica::settings;
 use tertulia_security::ReceiptCipher;
 
 #[cfg(test)]
 mod tests;
+
+/// The lowest `max_in_flight` with which acks are deferred. They count toward that limit meanwhile.
+const DEFERRED_IN_FLIGHT_MIN: i32 = 1_000;
+/// An ack is not deferred if its lease expires within this time, in ms.
+const DEFERRED_LEASE_MS_MIN: u64 = 1_000;
 
 /// A request to ack, extend or release one lease.
 #[derive(Clone, Debug)]
@@ -44,12 +49,14 @@ pub struct Settlement {
     /// The failure reason of a release, which becomes the dead-letter detail if the message is
     /// dead-lettered. Ignored for a requeue, which is not a failure.
     pub reason: Option<Reason>,
+    /// If the client does not wait for the outcome, an ack may wait for a commit to share.
+    pub is_awaited: bool,
 }
 
 impl Settlement {
     /// Creates a settlement without a reason.
     pub fn new(receipt: String, action: Action) -> Self {
-        Self { receipt, action, reason: None }
+        Self { receipt, action, reason: None, is_awaited: true }
     }
 }
 
@@ -148,6 +155,19 @@ impl PendingSettlements {
         for (i, outcome) in indexes.into_iter().zip(outcomes) {
             self.results[i] = Some(outcome);
         }
+    }
+
+    /// Returns whether nobody awaits the settlements: neither their client, nor a consumer that an
+    /// order or a limit holds back.
+    fn may_be_deferred(&self, now_ms: impl Fn() -> u64) -> bool {
+        let delivery = &self.info.delivery;
+        let has_time = |receipt: &Receipt| receipt.expires_ms > now_ms() + DEFERRED_LEASE_MS_MIN;
+
+        self.settlements.iter().all(|it| !it.is_awaited && it.action == Action::Ack)
+            && self.receipts.iter().flatten().all(has_time)
+            && delivery.ordering != Ordering::Group
+            && delivery.max_in_flight_per_group == 0
+            && delivery.max_in_flight >= DEFERRED_IN_FLIGHT_MIN
     }
 
     /// Returns whether a message of an ordered source may be delivered again although this node has
@@ -396,8 +416,10 @@ impl Settler {
     }
 
     async fn run_settlements(&self, pending: &mut PendingSettlements) {
-        for (batch, is_late) in
-            [(take(&mut pending.on_time), false), (take(&mut pending.late), true)]
+        let may_be_deferred = pending.may_be_deferred(|| self.ctx.clock.wall_ms());
+        let timing = if may_be_deferred { Timing::Deferred } else { Timing::OnTime };
+        for (batch, timing) in
+            [(take(&mut pending.on_time), timing), (take(&mut pending.late), Timing::Late)]
         {
             if batch.is_empty() {
                 continue;
@@ -408,7 +430,7 @@ impl Settler {
             let stream = &pending.info.stream;
             let reader = pending.info.reader;
             let outcomes =
-                self.settlements.settle_with_reasons(stream, reader, items, is_late, reasons).await;
+                self.settlements.settle_with_reasons(stream, reader, items, timing, reasons).await;
             pending.record(indexes, outcomes);
         }
     }

@@ -364,7 +364,7 @@ impl Run {
                 (release(ReleaseOutcome::Failed, None), Some(Reason(reason)))
             }
         };
-        let settlement = Settlement { receipt: receipt.to_owned(), action, reason };
+        let settlement = Settlement { reason, ..Settlement::new(receipt.to_owned(), action) };
 
         for attempt in 0..SETTLE_ATTEMPTS {
             let source = self.source.as_source();

@@ -11,16 +11,11 @@ use crate::time::Moment;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId, UserId};
 use tertulia_base::inline::InlineStr;
-
-/// The maximum encoded size of an envelope's fixed fields, in bytes.
-const HEADER_BYTES: usize = 315;
-
-/// The maximum encoded size of an [`Original`], in bytes.
-const ORIGINAL_BYTES: usize = 104;
 
 /// A message body, in the form in which it was sent.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -296,15 +291,27 @@ impl StoredMessage {
 }
 
 /// An encrypted message with its header.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+///
+/// It is encoded once, when it is encrypted. The same bytes then go to the other replicas, into the
+/// journal and into the cache, so its [fields](ClearFields) can be read but not changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
+    pub(super) fields: ClearFields,
+    /// The header, the nonce, the ciphertext and the original. No other message shares this
+    /// allocation, so a cached one holds no more memory than it is charged for.
+    pub(super) encoded: Bytes,
+    /// Where the nonce starts in `encoded`.
+    pub(super) nonce_at: usize,
+    /// Where the ciphertext is in `encoded`.
+    pub(super) ciphertext_at: Range<usize>,
+}
+
+/// The fields of an [`Envelope`] that are authenticated, but not encrypted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClearFields {
     /// The format in which the message was encrypted. It never changes afterwards.
     pub format: Format,
     pub header: Header,
-    /// The encryption nonce.
-    pub nonce: [u8; 12],
-    /// The encrypted [`Content`].
-    pub ciphertext: Bytes,
     /// The source of a message that a link or a move has copied. It is set only if the copy's dot
     /// is a hash, because a derived dot already identifies the source.
     pub original: Option<Arc<Original>>,
@@ -345,18 +352,33 @@ impl Header {
     pub fn subscription_count(&self) -> usize {
         self.matched.strip_suffix(&[SubscriptionId::HISTORY]).unwrap_or(&self.matched).len()
     }
-
-    /// Returns an upper estimate of the encoded size, in bytes.
-    fn size_hint(&self) -> usize {
-        HEADER_BYTES + self.sender_name.as_bytes().len() + size_of_val(&self.matched[..])
-    }
 }
 
 impl Envelope {
-    /// Returns an upper estimate of the encoded size, in bytes.
-    pub fn size_hint(&self) -> usize {
-        let original = if self.original.is_some() { ORIGINAL_BYTES } else { 1 };
-        self.header.size_hint() + original + self.ciphertext.len()
+    /// Returns the encoding of everything except the format.
+    pub fn encoded(&self) -> &Bytes {
+        &self.encoded
+    }
+
+    /// Returns the encryption nonce.
+    ///
+    /// # Panics
+    /// Never, because every encoding has a nonce.
+    pub fn nonce(&self) -> &[u8; 12] {
+        self.encoded[self.nonce_at..].first_chunk().expect("the nonce follows the header")
+    }
+
+    /// Returns the encrypted [`Content`].
+    pub fn ciphertext(&self) -> &[u8] {
+        &self.encoded[self.ciphertext_at.clone()]
+    }
+}
+
+impl Deref for Envelope {
+    type Target = ClearFields;
+
+    fn deref(&self) -> &ClearFields {
+        &self.fields
     }
 }
 
@@ -367,6 +389,10 @@ mod tests {
     use tertulia_base::ids::{Incarnation, NodeId};
 
     fn envelope() -> Envelope {
+        Envelope::new(fields(), [9; 12], b"xyz")
+    }
+
+    fn fields() -> ClearFields {
         let dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(2), seq: 3 };
         let hlc = Hlc { wall_ms: 4, logical: 5, node: NodeId(1) };
         let header = Header {
@@ -387,13 +413,7 @@ mod tests {
             set_version: 2,
             matched: vec![SubscriptionId([3; 16])],
         };
-        Envelope {
-            format: Format::V1,
-            header,
-            nonce: [9; 12],
-            ciphertext: Bytes::from_static(b"xyz"),
-            original: None,
-        }
+        ClearFields { format: Format::V1, header, original: None }
     }
 
     #[test]
@@ -412,10 +432,10 @@ mod tests {
         expected.extend(b"\x03xyz");
         expected.push(0);
         assert_eq!(stored.to_bytes(), expected);
-        let mut large = stored.clone();
-        Arc::make_mut(&mut large.envelope).ciphertext = vec![7; 1 << 16].into();
+        let large = Envelope::new(fields(), [9; 12], &vec![7; 1 << 16]);
+        let large = StoredMessage { received_ms: 7, envelope: Arc::new(large) };
         let row = large.to_row();
-        assert!(row.parts().any(|part| std::ptr::eq(part, &large.envelope.ciphertext[..])));
+        assert!(row.parts().any(|part| std::ptr::eq(part, &large.envelope.encoded()[..])));
         assert_eq!(row.size(), row.to_vec().len());
         assert_eq!(StoredMessage::from_bytes(&row.to_vec()), Ok(large));
         assert_eq!(StoredMessage::from_bytes(&expected), Ok(stored));
@@ -427,6 +447,39 @@ mod tests {
     }
 
     #[test]
+    fn nodes_exchange_the_stored_encoding() {
+        let envelope = envelope();
+        let length = u8::try_from(envelope.encoded().len()).unwrap_or_default();
+        let wire = postcard::to_stdvec(&envelope).unwrap_or_default();
+        assert_eq!(wire, [&[0, length], &envelope.encoded()[..]].concat());
+        assert_eq!(postcard::from_bytes(&wire), Ok(envelope));
+
+        let mut padded = wire;
+        padded[1] += 1;
+        padded.push(0);
+        assert!(postcard::from_bytes::<Envelope>(&padded).is_err());
+    }
+
+    /// The length of the ciphertext precedes it, and its own width changes at 2^7 and 2^14 bytes.
+    #[test]
+    fn content_of_any_length_is_encrypted_in_place() {
+        let stream = Generation([1; 16]);
+        for length in (0..200).chain(16_200..16_500) {
+            let content = Content::new(Body::Text("x".repeat(length)));
+            let mut authenticated = Vec::new();
+            let envelope = Envelope::encrypt(fields(), stream, [9; 12], &content, |aad, _| {
+                authenticated = aad.to_vec();
+                [3; 16]
+            });
+
+            let ciphertext = [content.to_bytes(), vec![3; 16]].concat();
+            assert_eq!(envelope, Envelope::new(fields(), [9; 12], &ciphertext));
+            assert_eq!(envelope.ciphertext(), ciphertext);
+            assert_eq!(envelope.associated_data(stream), authenticated);
+        }
+    }
+
+    #[test]
     fn associated_data_includes_the_generation_and_the_original() {
         let stream = Generation([1; 16]);
         let reader = SubscriptionId([2; 16]);
@@ -434,7 +487,8 @@ mod tests {
         let original = Some(Arc::new(Original { stream, reader, dot, dead_letter_link: None }));
         let aad = envelope().associated_data(stream);
         assert_ne!(aad, envelope().associated_data(Generation([2; 16])));
-        assert_ne!(aad, Envelope { original, ..envelope() }.associated_data(stream));
+        let copy = Envelope::new(ClearFields { original, ..fields() }, [9; 12], b"xyz");
+        assert_ne!(aad, copy.associated_data(stream));
         assert_eq!(aad[0], 1);
     }
 

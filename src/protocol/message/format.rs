@@ -5,20 +5,27 @@
 //! the older ones.
 
 use super::envelope::{
-    Body, Content, DeadLetterInfo, DeadLetterReason, Envelope, GroupHash, Header, Notification,
-    Original, Reason, StoredMessage,
+    Body, ClearFields, Content, DeadLetterInfo, DeadLetterReason, Envelope, GroupHash, Header,
+    Notification, Original, Reason, StoredMessage,
 };
 use crate::failure::{FailureKind, LastError};
 use crate::fixed::{Decode, Encode, encode, fixed_enum, fixed_newtypes, fixed_struct};
-use serde::{Deserialize, Serialize};
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::sync::Arc;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::Generation;
 use tertulia_base::spliced::{SHARED_BYTES_MIN, Spliced};
 
 /// The typical encoded size of a [`Content`] in bytes, excluding [`Content::memory_size`], plus
-/// room for the tag that encryption appends.
+/// room for the nonce and the tag.
 const CONTENT_BYTES: usize = 112;
+/// The typical size of an envelope's associated data in bytes, excluding its subscriptions.
+const ASSOCIATED_BYTES: usize = 256;
+/// The most bytes that a row adds to its envelope.
+const ROW_FIELDS_BYTES: usize = 11;
+/// The size of the authentication tag at the end of a ciphertext.
+const TAG_BYTES: usize = 16;
 
 /// Determines how an envelope's stored form, associated data and plaintext are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,58 +157,147 @@ impl Content {
 }
 
 impl Envelope {
+    /// Encodes a message into its final buffer, and has `encrypt` encrypt the content there.
+    /// `encrypt` gets the associated data and the plaintext, and returns the authentication tag.
+    pub fn encrypt(
+        fields: ClearFields,
+        generation: Generation,
+        nonce: [u8; 12],
+        content: &Content,
+        encrypt: impl FnOnce(&[u8], &mut [u8]) -> [u8; TAG_BYTES],
+    ) -> Self {
+        let ClearFields { format, header, original } = &fields;
+        let capacity = ASSOCIATED_BYTES + size_of_val(&header.matched[..]);
+        let mut aad = encode(&[format, &generation], capacity);
+        let header_at = aad.len();
+        header.write_to(&mut aad);
+        let original_at = aad.len();
+        original.write_to(&mut aad);
+
+        let mut out = Vec::with_capacity(aad.len() + content.memory_size() + CONTENT_BYTES);
+        out.extend_from_slice(&aad[header_at..original_at]);
+        let nonce_at = out.len();
+        out.extend_from_slice(&nonce);
+
+        let start = write_plaintext(content, &mut out);
+        let tag = encrypt(&aad, &mut out[start..]);
+        out.extend_from_slice(&tag);
+        let ciphertext_at = start..out.len();
+        out.extend_from_slice(&aad[original_at..]);
+
+        // A message is charged only for its length, so a buffer that has grown is not kept.
+        let is_tight = out.capacity() - out.len() <= CONTENT_BYTES;
+        let encoded = if is_tight { out.into() } else { Bytes::copy_from_slice(&out) };
+        Self { fields, encoded, nonce_at, ciphertext_at }
+    }
+
+    /// Encodes a message whose content is already encrypted.
+    pub fn new(fields: ClearFields, nonce: [u8; 12], ciphertext: &[u8]) -> Self {
+        let mut out = encode(&[&fields.header], 0);
+        let nonce_at = out.len();
+        nonce.write_to(&mut out);
+
+        ciphertext.len().write_to(&mut out);
+        let ciphertext_at = out.len()..out.len() + ciphertext.len();
+        out.extend_from_slice(ciphertext);
+        fields.original.write_to(&mut out);
+
+        Self { fields, encoded: out.into(), nonce_at, ciphertext_at }
+    }
+
     /// Returns the associated data for encryption: the format, the generation and every plaintext
     /// field. An envelope that is moved to another stream or has any field changed fails to
     /// decrypt.
     pub fn associated_data(&self, generation: Generation) -> Vec<u8> {
-        let Self { format, header, nonce: _, ciphertext, original } = self;
-        let capacity = self.size_hint() - ciphertext.len();
-        encode(&[format, &generation, header, original], capacity)
+        let header = &self.encoded[..self.nonce_at];
+        let original = &self.encoded[self.ciphertext_at.end..];
+
+        let capacity = 1 + size_of::<Generation>() + header.len() + original.len();
+        let mut aad = encode(&[&self.format, &generation], capacity);
+        aad.extend_from_slice(header);
+        aad.extend_from_slice(original);
+        aad
     }
 
-    /// Encodes the ciphertext between the fields `before` and `after`.
-    fn encode_around(&self, before: &[&dyn Encode], after: &[&dyn Encode]) -> Spliced {
-        let ciphertext = &self.ciphertext;
-        let is_shared = ciphertext.len() >= SHARED_BYTES_MIN;
-        let capacity = self.size_hint() - if is_shared { ciphertext.len() } else { 0 };
+    /// Returns the encoding between the values `before` and `after`.
+    fn encode_between(&self, before: &[&dyn Encode], after: &[&dyn Encode]) -> Spliced {
+        let is_shared = self.encoded.len() >= SHARED_BYTES_MIN;
+        let capacity = ROW_FIELDS_BYTES + if is_shared { 0 } else { self.encoded.len() };
         let mut row: Spliced = encode(before, capacity).into();
 
-        ciphertext.len().write_to(row.buffer_mut());
         if is_shared {
-            row.push_shared(ciphertext.clone());
+            row.push_shared(self.encoded.clone());
         } else {
-            row.buffer_mut().extend_from_slice(ciphertext);
+            row.buffer_mut().extend_from_slice(&self.encoded);
         }
 
         after.iter().for_each(|value| value.write_to(row.buffer_mut()));
         row
     }
 
-    /// Reads the fields that follow the format.
-    fn read(format: Format, input: &mut &[u8]) -> Option<Arc<Self>> {
-        Some(Arc::new(Self {
-            format,
-            header: Decode::read_from(input)?,
-            nonce: Decode::read_from(input)?,
-            ciphertext: Decode::read_from(input)?,
-            original: Decode::read_from(input)?,
-        }))
+    /// Consumes an encoding from the start of `input`, and copies it to a buffer of its own.
+    fn read(format: Format, input: &mut &[u8]) -> Option<Self> {
+        let bytes = *input;
+        let offset = |rest: &[u8]| bytes.len() - rest.len();
+
+        let header = Decode::read_from(input)?;
+        let nonce_at = offset(input);
+        <[u8; 12]>::read_from(input)?;
+
+        let length = usize::read_from(input)?;
+        let start = offset(input);
+        *input = input.get(length..)?;
+        let original = Decode::read_from(input)?;
+
+        Some(Self {
+            fields: ClearFields { format, header, original },
+            encoded: Bytes::copy_from_slice(&bytes[..offset(input)]),
+            nonce_at,
+            ciphertext_at: start..start + length,
+        })
+    }
+}
+
+/// Appends the length of the ciphertext, and then the plaintext. Returns where that starts.
+fn write_plaintext(content: &Content, out: &mut Vec<u8>) -> usize {
+    // An estimate reserves the space for the length, so that the plaintext rarely has to move.
+    let length_at = out.len();
+    (content.memory_size() + CONTENT_BYTES / 2).write_to(out);
+    let reserved = length_at..out.len();
+    content.write_to(out);
+
+    let plaintext_bytes = out.len() - reserved.end;
+    let mut buffer = [0; 10];
+    let length = postcard::to_slice(&(plaintext_bytes + TAG_BYTES), &mut buffer);
+    let length = length.expect("a varint has at most 10 bytes");
+    out.splice(reserved, length.iter().copied());
+    out.len() - plaintext_bytes
+}
+
+/// Nodes exchange the format and the stored encoding.
+impl Serialize for Envelope {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.format, &self.encoded).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Envelope {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (format, mut encoded) = <(Format, &[u8])>::deserialize(deserializer)?;
+        let envelope = Self::read(format, &mut encoded).filter(|_| encoded.is_empty());
+        envelope.ok_or_else(|| serde::de::Error::custom(DecodeError::Malformed))
     }
 }
 
 impl StoredMessage {
-    /// Returns the stored encoding, which starts with the format byte. A large ciphertext is shared.
+    /// Returns the stored encoding, which starts with the format byte. A large envelope is shared.
     pub fn to_row(&self) -> Spliced {
         let Self { received_ms, envelope } = self;
-        let Envelope { format, header, nonce, ciphertext: _, original } = &**envelope;
+        let format = &envelope.format;
         match format {
-            Format::V1 => {
-                envelope.encode_around(&[format, received_ms, header, nonce], &[original])
-            }
+            Format::V1 => envelope.encode_between(&[format, received_ms], &[]),
             #[cfg(feature = "checks")]
-            Format::Test => {
-                envelope.encode_around(&[format, header, nonce], &[original, received_ms])
-            }
+            Format::Test => envelope.encode_between(&[format], &[received_ms]),
         }
     }
 
@@ -224,11 +320,11 @@ impl StoredMessage {
         Some(match format {
             Format::V1 => Self {
                 received_ms: Decode::read_from(input)?,
-                envelope: Envelope::read(format, input)?,
+                envelope: Arc::new(Envelope::read(format, input)?),
             },
             #[cfg(feature = "checks")]
             Format::Test => Self {
-                envelope: Envelope::read(format, input)?,
+                envelope: Arc::new(Envelope::read(format, input)?),
                 received_ms: Decode::read_from(input)?,
             },
         })

@@ -175,13 +175,12 @@ impl Stream {
 
             self.check_incarnation(header.dot)?;
             self.check_window(header, now_ms)?;
-            if self.is_new(header) {
-                bytes += envelope.ciphertext.len() as u64;
+            if limits.bytes_max > 0 && self.is_new(header) {
+                bytes += envelope.ciphertext().len() as u64;
             }
         }
 
-        let exceeds_limit =
-            limits.bytes_max > 0 && bytes > 0 && self.bytes() + bytes > limits.bytes_max;
+        let exceeds_limit = bytes > 0 && self.bytes() + bytes > limits.bytes_max;
         if exceeds_limit && !self.may_exceed(limits.bytes_max, op) {
             return Err(ReplicaError::Full);
         }

@@ -11,7 +11,7 @@ use crate::operations::admin::history::HistoryReader;
 use crate::operations::disk_reader::Payload;
 use crate::operations::send::{Sends, StoreOutcome};
 use crate::operations::settle::internal_leases::InternalLeases;
-use crate::operations::settle::{SettleOutcome, Settlements, unleased_item};
+use crate::operations::settle::{SettleOutcome, Settlements, Timing, unleased_item};
 use crate::operations::{Context, Operations};
 use crate::replica::settings;
 use crate::replica::stream_cell::StreamCell;
@@ -232,7 +232,7 @@ impl LinkMover {
 
             let rest = pending.split_off(payloads.len());
             let size = |payload: &Payload| match payload {
-                Payload::Found(message) => message.envelope.ciphertext.len(),
+                Payload::Found(message) => message.envelope.ciphertext().len(),
                 Payload::Missing | Payload::Skipped => 0,
             };
             let bytes = payloads.iter().map(size).sum();
@@ -513,8 +513,10 @@ impl LinkMover {
             reasons.insert((dot, lease.counter), encrypted);
         }
 
-        let outcomes =
-            self.settlements.settle_with_reasons(source, *reader, leases, false, reasons).await;
+        let outcomes = self
+            .settlements
+            .settle_with_reasons(source, *reader, leases, Timing::OnTime, reasons)
+            .await;
         let count = outcomes.iter().filter(|it| **it == SettleOutcome::Done).count();
         metrics::counter!("tertulia_messages_dead_lettered_total").increment(count as u64);
         Ok(count)
@@ -713,7 +715,6 @@ impl LinkMover {
                 }
             }
         };
-        let plaintext = content.to_bytes();
 
         let link_id = if rule_on(Rule::ForwardedIdsDeriveFromSource) {
             link.id
@@ -752,7 +753,7 @@ impl LinkMover {
             matched: Vec::new(),
             ..source.clone()
         };
-        let envelope = self.sends.encrypt_message(&link.target, header, original, plaintext);
+        let envelope = self.sends.encrypt_message(&link.target, header, original, &content);
         Some(LinkCopy { position, envelope, pin: None })
     }
 }

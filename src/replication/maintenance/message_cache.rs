@@ -61,7 +61,7 @@ impl MessageCache {
 
         metrics::counter!("tertulia_link_decryptions_total").increment(1);
         let content = source.decrypt(envelope)?;
-        let bytes = envelope.ciphertext.len() + content.memory_size();
+        let bytes = envelope.ciphertext().len() + content.memory_size();
         let envelope = envelope.clone();
         let message = Arc::new(Decrypted { envelope, content, parsed_body: OnceLock::new() });
 

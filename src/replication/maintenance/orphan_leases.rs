@@ -4,6 +4,7 @@
 
 use crate::operations::Context;
 use crate::quorum::coordinator::StreamRef;
+use crate::quorum::peers::{EncodedRound, Role};
 use crate::repair::ATTEMPTS_MAX;
 use crate::repair::stale_leases::Evidence;
 use crate::replica::rows::ROW_BYTES;
@@ -17,7 +18,7 @@ use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::limits::GRANT_CHECK_AGE;
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
-use tertulia_protocol::op::{Request, Response};
+use tertulia_protocol::op::{Request, Response, Round, RoundVote};
 use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::stream::ReaderFlag;
 use tertulia_store::WriteClass;
@@ -167,18 +168,18 @@ impl OrphanLeases {
         peers: &[NodeId],
         request: &Arc<Request>,
     ) -> Vec<(NodeId, Vec<bool>)> {
-        let query = |node: NodeId| {
-            let peer = self.ctx.coordinator.peers().get(node);
-            let request = request.clone();
-            async move { Some((node, peer?.call(request, RESPONSE_TIMEOUT).await.ok()?.response)) }
+        let round = &EncodedRound::new(&Round::of(request.clone()));
+        let query = |node: NodeId| async move {
+            let peer = self.ctx.coordinator.peers().get(node)?;
+            let mut response =
+                peer.call(round.clone(), Role::Needed, RESPONSE_TIMEOUT).await.ok()?;
+            match response.votes.pop()? {
+                RoundVote::Cast(Response::BallotsRejected(flags)) => Some((node, flags)),
+                _ => None,
+            }
         };
-        let responses = join_all(peers.iter().map(|node| query(*node))).await;
 
-        let parse = |response: Option<(NodeId, Response)>| match response {
-            Some((node, Response::BallotsRejected(flags))) => Some((node, flags)),
-            _ => None,
-        };
-        responses.into_iter().filter_map(parse).collect()
+        join_all(peers.iter().copied().map(query)).await.into_iter().flatten().collect()
     }
 
     fn drop_orphaned_grant(

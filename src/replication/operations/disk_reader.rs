@@ -263,7 +263,7 @@ fn read_up_to(
     {
         payloads.push(match read {
             Ok(Some(stored)) => {
-                bytes += stored.envelope.ciphertext.len();
+                bytes += stored.envelope.ciphertext().len();
                 Payload::Found(stored)
             }
             Ok(None) => Payload::Missing,

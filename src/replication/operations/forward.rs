@@ -11,6 +11,7 @@
 
 pub(super) mod calls;
 pub(super) mod policy;
+mod sends;
 
 use super::wire::{FORWARD_CALL, ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::{Coordinator, StreamRef};
@@ -19,6 +20,7 @@ use crate::replica::Replica;
 use calls::Call;
 use parking_lot::Mutex;
 use policy::{Failure, Policy};
+use sends::SendAttempt;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -165,7 +167,7 @@ impl Forwarder {
         Call { request, parse }: Call<T>,
     ) -> Option<T> {
         let policy = Policy::of(&request, &self.replica);
-        parse(self.exchange(node, &request, policy.timeout).await.ok()?)
+        parse(exchange(&self.coordinator, node, &request, policy.timeout).await.ok()?)
     }
 
     /// Makes one attempt, but gives up once the node cannot serve the stream while another replica
@@ -182,13 +184,19 @@ impl Forwarder {
         }
 
         let timeout = || policy.timeout.min(stream.deadline.remaining());
-        let exchange = async {
+        let call = async {
+            if let ForwardRequest::Store(send) = request {
+                let coordinator = self.coordinator.clone();
+                let attempt =
+                    SendAttempt { coordinator, node, stream: stream.clone(), send: send.clone() };
+                return attempt.exchange().await;
+            }
             let _permit = self.acquire_permit(node, request, timeout()).await?;
-            self.exchange(node, request, timeout()).await
+            exchange(&self.coordinator, node, request, timeout()).await
         };
         let response = tokio::select! {
             biased;
-            response = exchange => response?,
+            response = call => response?,
             () = self.coordinator.wait_for_failure(node, stream, policy.patience()) => {
                 metrics::counter!("tertulia_failovers_total").increment(1);
                 return Err(Failure::InDoubt);
@@ -218,18 +226,18 @@ impl Forwarder {
             _ => Err(Failure::NotSent),
         }
     }
+}
 
-    async fn exchange(
-        &self,
-        node: NodeId,
-        request: &ForwardRequest,
-        timeout: Duration,
-    ) -> Result<ForwardResult, Failure> {
-        let peer = self.coordinator.peers().get(node).ok_or(Failure::NotSent)?;
-        match peer.call_raw(FORWARD_CALL, encode_exact(request).into(), timeout).await {
-            Ok(response) => postcard::from_bytes(&response).map_err(|_| Failure::InDoubt),
-            Err(CallError::NotSent) => Err(Failure::NotSent),
-            Err(CallError::Lost) => Err(Failure::InDoubt),
-        }
+async fn exchange(
+    coordinator: &Coordinator,
+    node: NodeId,
+    request: &ForwardRequest,
+    timeout: Duration,
+) -> Result<ForwardResult, Failure> {
+    let peer = coordinator.peers().get(node).ok_or(Failure::NotSent)?;
+    match peer.call_raw(FORWARD_CALL, encode_exact(request).into(), timeout).await {
+        Ok(response) => postcard::from_bytes(&response).map_err(|_| Failure::InDoubt),
+        Err(CallError::NotSent) => Err(Failure::NotSent),
+        Err(CallError::Lost) => Err(Failure::InDoubt),
     }
 }

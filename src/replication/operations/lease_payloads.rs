@@ -1,6 +1,6 @@
 //! Supplies the messages of a lease request to a replica that lacks them (GrantsRequirePayload).
 
-use crate::quorum::batching::Fallback;
+use crate::quorum::rounds::calls::Fallback;
 use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
 use tertulia_protocol::message::envelope::StoredMessage;

@@ -3,7 +3,7 @@
 //! Majority leases make it safe for any replica to deliver messages, but normally only the stream's
 //! dispatcher does. A receive takes these steps:
 //!
-//! 1. `receive` coalesces it with concurrent receives if it is small.
+//! 1. `receive` combines it with the receives that wait for the same round, if it is small.
 //! 2. `route` forwards it, unless this node is the dispatcher.
 //! 3. `dispatch` records the acknowledgments that it carries, while `lease_next` finds its messages.
 //! 4. `lease_available` repeats `pick`, `decrypt_batch` and `grant` until a majority has granted
@@ -17,21 +17,21 @@ mod keyed;
 mod rejected_grants;
 pub mod wait;
 
-use super::coalescer::{Coalesce, Coalescer, QueuedRequest, is_small};
 use super::disk_reader::Payload;
 use super::forward::Forwarded;
 use super::settle::internal_leases::InternalLeases;
 use super::settle::{Round, SettleOutcome, Settlements};
 use super::{Context, PerMessage};
 use crate::quorum::coordinator::StreamRef;
+use crate::quorum::rounds::Destination;
+use crate::quorum::rounds::batch::{Combine, Waiting};
 use crate::quorum::routing::Route;
 use crate::replica::settings::reader_rules;
 use crate::replica::stream_cell::{Side, StreamCell};
 use batch::{DecryptedBatch, DecryptedMessage, PickedBatch};
 use carried_acks::CarriedAcks;
 use failover::final_result;
-use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use std::borrow::Cow;
 use std::pin::pin;
 use std::sync::Arc;
@@ -39,12 +39,11 @@ use std::time::Duration;
 use tertulia_base::backoff::Backoff;
 use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
-use tertulia_base::ids::{Generation, RequesterId};
-use tertulia_base::limits::COMPARE_INTERVAL;
+use tertulia_base::ids::RequesterId;
+use tertulia_base::limits::{COMPARE_INTERVAL, INLINE_WORK_BYTES_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::{ReplicaError, SettleItem};
 use tertulia_protocol::stream::{PickedMessage, Position, ReaderMut};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 pub use super::wire::receive::{Delivery, Lease, ReceiveError, ReceiveOptions};
@@ -62,7 +61,6 @@ pub struct Receives {
     ctx: Context,
     settlements: Arc<Settlements>,
     internal_leases: Arc<InternalLeases>,
-    coalescer: Arc<Coalescer<CoalescedReceive>>,
 }
 
 impl Receives {
@@ -75,7 +73,6 @@ impl Receives {
             ctx: ctx.clone(),
             settlements: settlements.clone(),
             internal_leases: internal_leases.clone(),
-            coalescer: Coalescer::new(ctx.replica.spawn().clone()),
         })
     }
 
@@ -92,8 +89,10 @@ impl Receives {
         options: &ReceiveOptions,
         acks: &mut CarriedAcks,
     ) -> Result<LeasedBatch, ReceiveError> {
-        // The messages of a group must not be distributed among several clients.
-        if options.max_per_group > 1 {
+        // The messages of a group must not be distributed among several clients. A keyed receive
+        // needs its own grant to find its leases again (KeyedReceivesAreNotMerged).
+        let is_keyed = options.requester.is_some() && rule_on(Rule::KeyedReceivesAreNotMerged);
+        if options.max_per_group > 1 || is_keyed {
             return Box::pin(self.route(stream, options, acks)).await;
         }
 
@@ -101,17 +100,23 @@ impl Receives {
         // A batch may run out of messages before it gets to this receive. Joining the next batch is
         // much cheaper than a round of its own.
         for _ in 0..UNSERVED_BATCHES_MAX {
-            let receive = CoalescedReceive {
+            let receive = CombinedReceive {
                 receives: self.clone(),
                 stream: stream.clone(),
                 options: options.clone(),
                 acks: if are_acks_decided { Vec::new() } else { acks.items.clone() },
             };
-            if !is_small(&receive) {
+            if !receive.is_small() {
                 break;
             }
 
-            let Some((received, outcomes)) = self.coalescer.submit(receive).await else {
+            let destination = if self.ctx.coordinator.is_dispatcher(stream) {
+                Destination::replicas_of(stream)
+            } else {
+                Destination::Receives(stream.generation, options.reader)
+            };
+            let outcome = self.ctx.coordinator.rounds().submit(destination, receive).await;
+            let Some((received, outcomes)) = outcome else {
                 acks.record_unknown();
                 return Err(ReceiveError::NoQuorum);
             };
@@ -417,6 +422,12 @@ impl Receives {
             self.ctx.disk_reader.read_with_permit(stream, uncached, bytes_max).await;
         let mut payloads = payloads.into_iter();
 
+        // A large receive continues in a task of its own, so that it does not hold up its round.
+        let cached = picked.messages.iter().filter_map(|(_, payload)| payload.as_ref());
+        if cached.map(|it| it.envelope.encoded().len()).sum::<usize>() > INLINE_WORK_BYTES_MAX {
+            tokio::task::yield_now().await;
+        }
+
         let mut messages = Vec::with_capacity(picked.messages.len());
         let mut bytes = 0;
         let mut rest = Vec::new();
@@ -586,45 +597,25 @@ fn oldest_sync(limit: Option<Limit>, checked_at: Instant) -> Instant {
     checked_at.checked_sub(COMPARE_INTERVAL).filter(|_| is_at_limit).unwrap_or(checked_at)
 }
 
-/// A receive, running on the client's node. Several without an idempotency key are merged into one
-/// receive, whose messages are then distributed among them.
-///
-/// A keyed receive needs its own grant to find its leases again (KeyedReceivesAreNotMerged). Those
-/// of a batch only start together, which lets them share socket writes, calls to the replicas and
-/// commits.
-struct CoalescedReceive {
+/// A receive, running on the client's node. Several are merged into one receive, whose messages are
+/// then distributed among them.
+struct CombinedReceive {
     receives: Arc<Receives>,
     stream: StreamRef,
     options: ReceiveOptions,
     acks: Vec<SettleItem>,
 }
 
-impl CoalescedReceive {
-    /// Runs a keyed receive until it finishes or its client leaves.
-    async fn run_keyed(self, mut reply: oneshot::Sender<<Self as Coalesce>::Outcome>) {
-        let Self { receives, stream, options, acks } = self;
-        let mut acks = CarriedAcks::new(acks);
-        let received = tokio::select! {
-            biased;
-            () = reply.closed() => return,
-            received = receives.route(&stream, &options, &mut acks) => received,
-        };
-        let _ = reply.send((Some(received), acks.into_outcomes()));
-    }
-}
-
-impl Coalesce for CoalescedReceive {
-    /// All options except the message count and the key, because a lease has a single holder and
-    /// duration. The flag is set for keyed receives.
-    type Lane = (Generation, ReceiveOptions, bool);
+impl Combine for CombinedReceive {
     /// The messages, and the outcomes of the acknowledgments. `None` means that the batch got fewer
     /// messages than requested and none was left for this receive. More may be available, so the
     /// receive retries before it returns an empty result (EmptyRequiresMajority).
     type Outcome = (Option<Result<LeasedBatch, ReceiveError>>, PerMessage<SettleOutcome>);
 
-    fn lane(&self) -> Self::Lane {
-        let options = ReceiveOptions { max: 0, requester: None, ..self.options.clone() };
-        (self.stream.generation, options, self.options.requester.is_some())
+    /// Only the message count may differ, because a lease has a single holder and duration.
+    fn is_like(&self, other: &Self) -> bool {
+        let ReceiveOptions { max, requester, .. } = self.options;
+        self.options == ReceiveOptions { max, requester, ..other.options.clone() }
     }
 
     fn stream(&mut self) -> &mut StreamRef {
@@ -639,14 +630,7 @@ impl Coalesce for CoalescedReceive {
         (Some(Err(ReceiveError::NoQuorum)), PerMessage::new())
     }
 
-    fn run(mut batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
-        if batch.first().is_some_and(|(it, _)| it.options.requester.is_some())
-            && rule_on(Rule::KeyedReceivesAreNotMerged)
-        {
-            let runs = batch.into_iter().map(|(receive, reply)| receive.run_keyed(reply));
-            return Box::pin(join_all(runs).map(drop));
-        }
-
+    fn run(mut batch: Vec<Waiting<Self>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             // The first request has the deadline of the batch, even if its client has left.
             let Some(stream) = batch.first().map(|(it, _)| it.stream.clone()) else { return };
@@ -658,21 +642,21 @@ impl Coalesce for CoalescedReceive {
             let acks = batch.iter().flat_map(|(it, _)| it.acks.iter().copied());
             let mut acks = CarriedAcks::new(acks.collect());
             let options = ReceiveOptions { max, ..options.clone() };
-            let mut received = receives.route(&stream, &options, &mut acks).await;
+            let received = receives.route(&stream, &options, &mut acks).await;
             let is_empty = received.as_ref().is_ok_and(|leased| leased.deliveries.is_empty());
             let mut outcomes = acks.into_outcomes().into_iter();
 
             // Leases that are not distributed, or not taken by their client, are withdrawn on drop
             // (ReleaseUndeliveredLeases).
-            for (receive, reply) in batch {
+            let wanted =
+                |(it, reply): &Waiting<Self>| if reply.is_closed() { 0 } else { it.options.max };
+            let shares: Vec<_> = match received {
+                Ok(leased) => leased.divide(batch.iter().map(wanted)).into_iter().map(Ok).collect(),
+                Err(error) => batch.iter().map(|_| Err(error)).collect(),
+            };
+
+            for ((receive, reply), share) in batch.into_iter().zip(shares) {
                 let outcomes = outcomes.by_ref().take(receive.acks.len()).collect();
-                if reply.is_closed() {
-                    continue;
-                }
-                let share = received
-                    .as_mut()
-                    .map(|leased| leased.split_off(receive.options.max))
-                    .map_err(|error| *error);
 
                 // If the earlier requests took all messages, more may be available. Reply with
                 // `None`, so that this request tries again instead of reporting an empty queue.

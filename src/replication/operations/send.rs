@@ -3,12 +3,13 @@
 //! A send takes these steps, which appear below in the same order:
 //!
 //! 1. `send` picks the replica that runs it, and forwards it if that is another node.
-//! 2. `admit` throttles it, and coalesces it with concurrent sends if it is small.
+//! 2. `admit` throttles it. If it is small, it waits for the next round, in a batch with the other
+//!    sends of its stream. See `quorum::rounds`.
 //! 3. `commit_part` runs the next two steps for a whole batch, or for as much of it as it can.
 //!    `batches` stores the rest.
 //! 4. `write_locally` assigns the ids, encrypts the messages and submits them to the local replica.
-//! 5. `replicate` passes them to the other replicas. `reach_majority` repeats `run_round`, which
-//!    counts the votes, if the layout changes.
+//! 5. `replicate` passes them to the other replicas. `reach_majority` repeats `count_votes` if the
+//!    layout changes.
 
 mod batches;
 mod copies;
@@ -20,20 +21,18 @@ mod memory;
 pub mod throttling;
 mod votes;
 
-use super::coalescer::{
-    Coalesce, Coalescer, EarlyOutcomes, PendingRequests, QueuedRequest, is_small,
-};
-use super::pacing::{Pacer, Turn};
+use super::pacing::{LARGE_WRITE_ROWS, Pacer, Turn};
 use super::{Context, PerMessage};
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
-use crate::quorum::layout_retry::may_be_layout_error;
-use crate::quorum::peers::CallError;
+use crate::quorum::rounds::Destination;
+use crate::quorum::rounds::batch::{Combine, EarlyOutcomes, PendingRequests, Waiting};
 use crate::quorum::routing::Route;
 use crate::replica::routes::Routes;
 use crate::replica::rows::ROW_BYTES;
+use crate::replica::settings;
 use crate::replica::store::{Assignment, IdSource, LocalWrite};
 use crate::replica::stream_cell::StreamCell;
-use crate::replica::{StoreFailed, settings};
+use crate::replica::votes::Vote;
 use futures_util::future::{BoxFuture, join_all};
 use ids::SendIdBudget;
 use std::borrow::Cow;
@@ -43,22 +42,22 @@ use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::env::run_cpu_bound;
-use tertulia_base::ids::{Generation, SubscriptionId, UserId};
+use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::limits::FAN_OUT_ROWS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::shares::HolderLocks;
 use tertulia_protocol::admission::AtLimit;
 use tertulia_protocol::crdt::dot::DedupWindow;
-use tertulia_protocol::message::envelope::{Envelope, Header, Original};
+use tertulia_protocol::message::envelope::{ClearFields, Content, Envelope, Header, Original};
 use tertulia_protocol::message::format::Format;
-use tertulia_protocol::op::{ReplicaError, Request, Response, StoreOp, StoreVote, VoterResponse};
+use tertulia_protocol::op::{ReplicaError, Request, Response, StoreOp, StoreVote};
 use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::stream::StreamKind;
 use tertulia_security::encryption::{encrypt_envelope, group_hash, send_mac};
-use tertulia_store::WriteClass;
+use tertulia_store::{Ticket, WriteClass};
 use throttling::SaturationProbe;
 use tokio::sync::{Mutex, MutexGuard, Notify, oneshot};
-use votes::{StoreTally, new_tallies};
+use votes::StoreVotes;
 
 pub use super::wire::send::{Dedup, NewMessage, Sender, StoreOutcome};
 
@@ -93,7 +92,6 @@ struct Batch<'a> {
 pub struct Sends {
     ctx: Context,
     pacer: Arc<Pacer>,
-    coalescer: Arc<Coalescer<CoalescedSend>>,
     send_ids: SendIdBudget,
     /// Held while a publish with many subscribers waits for the disk and is submitted.
     fan_out_lock: Mutex<()>,
@@ -107,7 +105,6 @@ impl Sends {
         Arc::new(Self {
             ctx: ctx.clone(),
             pacer: pacer.clone(),
-            coalescer: Coalescer::new(ctx.replica.spawn().clone()),
             send_ids: SendIdBudget::default(),
             fan_out_lock: Mutex::default(),
             owner_locks: HolderLocks::default(),
@@ -179,20 +176,22 @@ impl Sends {
         }
         self.throttle(stream, &messages).await;
 
-        let send = CoalescedSend {
+        let send = CombinedSend {
             sends: self.clone(),
             stream: stream.clone(),
             sender: sender.clone(),
             messages,
         };
 
-        // A tick that is out of time would fail all sends that it is coalesced with.
+        // A tick that is out of time would fail all sends that it is combined with.
         let has_tick = send.messages.iter().any(|it| matches!(it.dedup, Some(Dedup::Tick(_))));
-        if all_replicas || has_tick || !is_small(&send) {
+        if all_replicas || has_tick || !send.is_small() {
             // Boxed so that this large future does not increase the size of every send's future.
             return Box::pin(self.commit_alone(params, &send.messages)).await;
         }
-        self.coalescer.submit(send).await.unwrap_or_else(|| vec![StoreOutcome::Unknown; count])
+
+        let outcomes = self.ctx.coordinator.rounds().submit(Destination::replicas_of(stream), send);
+        outcomes.await.unwrap_or_else(|| vec![StoreOutcome::Unknown; count])
     }
 
     /// Stores as many of the first messages as fit in one decision on the local replica, replicates
@@ -323,20 +322,16 @@ impl Sends {
             false => None,
         };
 
-        let mut plaintexts: PerMessage<Vec<u8>> =
-            messages.iter().map(|m| m.content.to_bytes()).collect();
-        let bytes = plaintexts.iter().map(|p| p.len() + ROW_BYTES).sum();
-        // Only a keyed message is compared with other sends, so the others get random bytes, which
-        // cost less than a hash.
-        let mac = |((sender, message), plaintext): (&(&Sender, &NewMessage), &Vec<u8>)| {
-            if message.dedup.is_none() {
-                return self.ctx.coordinator.rng().bytes();
-            }
-            let content = message.content.dedup_bytes(plaintext);
-            send_mac(&stream.key, content, sender.id, &message.requested_times)
-        };
+        // A large write continues in a task of its own, so that it does not hold up its round.
+        if rows >= LARGE_WRITE_ROWS {
+            tokio::task::yield_now().await;
+        }
+
+        let bytes = messages.iter().map(|it| it.content.memory_size() + ROW_BYTES).sum();
+        let mac =
+            |(sender, message): &(&Sender, &NewMessage)| self.content_mac(stream, sender, message);
         let macs: PerMessage<[u8; 32]> =
-            run_cpu_bound(bytes, || entries.iter().zip(&plaintexts).map(mac).collect());
+            run_cpu_bound(bytes, || entries[..messages.len()].iter().map(mac).collect());
 
         let id_source = |i: usize| {
             let is_routed = !is_topic || !matched[i].is_empty();
@@ -355,10 +350,22 @@ impl Sends {
                 let waited_ms = u64::from(is_topic && message.declines_delay());
                 let header =
                     Header { matched: matched[i].clone(), set_version, waited_ms, ..header };
-                self.encrypt_message(stream, header, original, std::mem::take(&mut plaintexts[i]))
+                self.encrypt_message(stream, header, original, &message.content)
             })
         })?;
         Ok((write, turn))
+    }
+
+    /// Only a keyed message is compared with other sends, so the others get random bytes, which cost
+    /// less than a hash.
+    fn content_mac(&self, stream: &StreamRef, sender: &Sender, message: &NewMessage) -> [u8; 32] {
+        if message.dedup.is_none() {
+            return self.ctx.coordinator.rng().bytes();
+        }
+
+        let plaintext = message.content.to_bytes();
+        let content = message.content.dedup_bytes(&plaintext);
+        send_mac(&stream.key, content, sender.id, &message.requested_times)
     }
 
     /// Chooses how a message gets its id. A publish that matches no subscription does not occupy
@@ -395,19 +402,12 @@ impl Sends {
         stream: &StreamRef,
         header: Header,
         original: Option<Arc<Original>>,
-        plaintext: Vec<u8>,
+        content: &Content,
     ) -> Arc<Envelope> {
-        let rng = self.ctx.coordinator.rng();
         let format = Format::for_level(self.ctx.replica.store().format().current());
-        Arc::new(encrypt_envelope(
-            format,
-            &stream.key,
-            stream.generation,
-            header,
-            original,
-            plaintext,
-            rng,
-        ))
+        let fields = ClearFields { format, header, original };
+        let rng = self.ctx.coordinator.rng();
+        Arc::new(encrypt_envelope(&stream.key, stream.generation, fields, content, rng))
     }
 
     /// Replicates the messages that the local replica has accepted.
@@ -423,39 +423,43 @@ impl Sends {
             return Box::pin(self.replicate_keyed(stream, write, all_replicas, on_early)).await;
         }
         let LocalWrite { op, votes, ticket } = write;
-        let replica = self.ctx.replica.clone();
-        let local = votes.clone();
-        let local = async move { replica.reply_stored(ticket, local).await };
-        let request = Arc::new(Request::Store(op));
-        self.reach_majority(stream, request, votes, local, all_replicas, on_early).await
+        self.reach_majority(stream, op, &votes, Some(ticket), all_replicas, on_early).await
     }
 
-    /// Sends a store request to the replicas and counts their votes. If the layout changes, the
-    /// request is sent to all replicas again, because votes from different views must never be
-    /// combined (VotesBelongToOneView).
+    /// Sends a store request to the replicas and counts their votes. `ticket` is set if the local
+    /// replica has cast `local_votes` already. If the layout changes, the request is sent to all
+    /// replicas again, because votes from different views must never be combined
+    /// (VotesBelongToOneView).
     async fn reach_majority(
         &self,
         stream: &StreamRef,
-        request: Arc<Request>,
-        votes: Vec<StoreVote>,
-        local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
+        op: StoreOp,
+        local_votes: &[StoreVote],
+        ticket: Option<Ticket>,
         all_replicas: bool,
         on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
     ) -> Vec<StoreOutcome> {
+        let request = Arc::new(Request::Store(op));
         let Request::Store(op) = &*request else { return Vec::new() };
-        let tallies = new_tallies(stream, op, &votes, true);
+        let call =
+            |request| QuorumRequest { needs_all: all_replicas, ..QuorumRequest::new(request) };
+
+        let cast = ticket.map(|it| Vote::Accepted(it, Response::Stored(local_votes.to_vec())));
+        let votes = StoreVotes::new(&stream.view, &op.envelopes, local_votes);
         let (mut stored, mut is_stale) =
-            self.run_round(stream, request.clone(), tallies, local, all_replicas, on_early).await;
+            self.count_votes(stream, call(request.clone()), cast, votes, on_early).await;
+
         let mut stream = Cow::Borrowed(stream);
         let mut retry = self.ctx.coordinator.layout_retry();
         while is_stale && let Some(new_stream) = retry.next_round(&stream).await {
             stream = Cow::Owned(new_stream);
-            let op = StoreOp { header: stream.header(), ..op.clone() };
-            let tallies = new_tallies(&stream, &op, &votes, false);
-            let request = Arc::new(Request::Store(op));
-            let local = self.ctx.coordinator.local_vote(request.clone());
-            let round = self.run_round(&stream, request, tallies, local, all_replicas, on_early);
-            let (next, is_still_stale) = Box::pin(round).await;
+            let request =
+                Arc::new(Request::Store(StoreOp { header: stream.header(), ..op.clone() }));
+            let votes = StoreVotes::new(&stream.view, &op.envelopes, local_votes);
+
+            // An earlier round may have found a duplicate, so no outcome is reported early (G8).
+            let (next, is_still_stale) =
+                Box::pin(self.count_votes(&stream, call(request), None, votes, &mut |_| {})).await;
             is_stale = is_still_stale;
             stored =
                 stored.into_iter().zip(next).map(|(first, next)| first.followed_by(next)).collect();
@@ -463,77 +467,48 @@ impl Sends {
         stored
     }
 
-    /// Runs one round on the replicas. Also returns whether the round is worth repeating during a
-    /// layout change, because a replica is in a different view or has yet to catch up.
-    async fn run_round(
+    /// Asks the replicas once. Also returns whether that is worth repeating during a layout change,
+    /// because a replica is in a different view or has yet to catch up.
+    async fn count_votes(
         &self,
         stream: &StreamRef,
-        request: Arc<Request>,
-        mut tallies: Vec<StoreTally<'_>>,
-        local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
-        all_replicas: bool,
+        request: QuorumRequest,
+        cast: Option<Vote>,
+        mut votes: StoreVotes<'_>,
         on_early: &mut EarlyOutcomes<'_, StoreOutcome>,
     ) -> (Vec<StoreOutcome>, bool) {
-        let mut lacks_memory = false;
-        // A topic's subscriptions may be on a majority of the previous view only.
-        let mut is_catching_up = false;
-        // If a replica has seen sequence numbers that this node never allocated, it would mistake
-        // the next messages for duplicates. Such numbers are skipped (IgnoreUnallocatedSequences).
-        let mut max_unallocated = 0;
-        let is_unallocated = |number| {
-            rule_on(Rule::IgnoreUnallocatedSequences)
-                && number > self.ctx.replica.last_sequence(stream.generation)
-        };
+        let all_replicas = request.needs_all;
+        let last_sequence = || self.ctx.replica.last_sequence(stream.generation);
 
         let decided = Notify::new();
-        let call = QuorumRequest { needs_all: all_replicas, ..QuorumRequest::new(request) };
-        let counting = self.ctx.coordinator.broadcast(stream, call, local, |node, response| {
-            for (i, tally) in tallies.iter_mut().enumerate() {
-                match &response {
-                    Ok(Response::Stored(votes)) => match votes.get(i) {
-                        Some(StoreVote::KnownUpTo(number)) if is_unallocated(*number) => {
-                            max_unallocated = max_unallocated.max(*number);
-                            tally.record_no_response(node);
-                        }
-                        vote => tally.record_vote(node, vote),
-                    },
-                    Ok(Response::Rejected(error)) => {
-                        lacks_memory |= *error == ReplicaError::MemoryLimit;
-                        is_catching_up |= may_be_layout_error(*error);
-                        tally.reject(node, *error);
-                    }
-                    Err(CallError::NotSent) => {
-                        tally.reject(node, ReplicaError::Overloaded);
-                    }
-                    Ok(_) | Err(CallError::Lost) => tally.record_no_response(node),
-                }
-            }
+        let counting = self.ctx.coordinator.broadcast(stream, request, cast, |node, response| {
+            votes.record(node, &response, last_sequence);
 
-            let is_final = tallies.iter().all(StoreTally::is_final);
-            if !is_final {
-                on_early(&|i| tallies.get(i)?.early_outcome());
-            } else if all_replicas {
+            let is_final = votes.are_final();
+            if is_final && all_replicas {
                 decided.notify_one();
+            } else if !is_final && votes.may_differ() {
+                on_early(&|i| votes.early_outcome(i));
             }
-            is_final && (!all_replicas || tallies.iter().all(|it| it.tally.is_complete()))
+            is_final && (!all_replicas || votes.are_complete())
         });
-
-        let is_stale = tokio::select! {
+        let has_view_mismatch = tokio::select! {
             biased;
             has_view_mismatch = counting => has_view_mismatch,
             () = all_replicas_timeout(&decided), if all_replicas => false,
         };
 
-        if max_unallocated > 0 {
-            self.skip_sequences(stream, max_unallocated).await;
+        if votes.max_unallocated > 0 {
+            Box::pin(self.skip_sequences(stream, votes.max_unallocated)).await;
         }
 
-        let outcomes: Vec<StoreOutcome> = tallies.iter().map(StoreTally::outcome).collect();
-        let is_done = outcomes.iter().all(|it| matches!(it, StoreOutcome::Done { .. }));
-        if lacks_memory && outcomes.contains(&StoreOutcome::Unknown) {
+        let outcomes = votes.outcomes();
+        if votes.lacks_memory && outcomes.contains(&StoreOutcome::Unknown) {
             self.ctx.replica.pause_sends(stream.generation);
         }
-        (outcomes, (is_stale || is_catching_up) && !is_done)
+
+        let is_done = outcomes.iter().all(|it| matches!(it, StoreOutcome::Done { .. }));
+        (outcomes, (has_view_mismatch || votes.is_catching_up) && !is_done)
     }
 
     async fn skip_sequences(&self, stream: &StreamRef, max_sequence: u64) {
@@ -553,14 +528,14 @@ impl Sends {
 }
 
 /// An authorized send, running on a replica.
-struct CoalescedSend {
+struct CombinedSend {
     sends: Arc<Sends>,
     stream: StreamRef,
     sender: Sender,
     messages: Vec<NewMessage>,
 }
 
-impl CoalescedSend {
+impl CombinedSend {
     /// Stores all sends as one batch. Returns the outcomes of the first messages, and none if this
     /// replica rejects the batch.
     async fn run_together(
@@ -599,25 +574,22 @@ impl CoalescedSend {
     }
 }
 
-impl Coalesce for CoalescedSend {
-    /// The stream, and whether the send has deduplication keys. Such sends get their own lane,
-    /// because a replica that has reached its limit on keys rejects an entire request.
-    type Lane = (Generation, bool);
+impl Combine for CombinedSend {
     type Outcome = Vec<StoreOutcome>;
-
-    fn lane(&self) -> Self::Lane {
-        (self.stream.generation, self.messages.iter().any(|message| message.dedup.is_some()))
-    }
 
     fn stream(&mut self) -> &mut StreamRef {
         &mut self.stream
     }
 
     fn size(&self) -> (usize, usize) {
-        (
-            self.messages.len(),
-            self.messages.iter().map(|message| message.content.memory_size()).sum(),
-        )
+        NewMessage::total_size(&self.messages)
+    }
+
+    /// Sends with deduplication keys have their own batches, because a replica that has reached its
+    /// limit on keys rejects an entire request.
+    fn is_like(&self, other: &Self) -> bool {
+        let has_keys = |send: &Self| send.messages.iter().any(|message| message.dedup.is_some());
+        has_keys(self) == has_keys(other)
     }
 
     fn timeout_outcome(&self) -> Vec<StoreOutcome> {
@@ -626,7 +598,7 @@ impl Coalesce for CoalescedSend {
 
     /// Responds to each send as soon as it is stored. Otherwise a send with a disputed key, which
     /// has to wait for all replicas, would delay the whole batch.
-    fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
+    fn run(batch: Vec<Waiting<Self>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let (sends, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
             let mut pending =

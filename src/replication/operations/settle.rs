@@ -5,11 +5,11 @@ mod votes;
 pub(super) mod withdraw;
 
 use super::Context;
-use super::coalescer::{
-    Coalesce, Coalescer, EarlyOutcomes, PendingRequests, QueuedRequest, is_small,
-};
 use super::disk_reader::reason_associated_data;
 use crate::quorum::coordinator::{CATCH_UP_DELAY, QuorumRequest, StreamRef};
+use crate::quorum::rounds::Destination;
+use crate::quorum::rounds::batch::{Combine, EarlyOutcomes, PendingRequests, Waiting};
+use crate::quorum::tallies::Tallies;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::cluster_clock::ClusterClock;
-use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
+use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::message::envelope::Reason;
 use tertulia_protocol::op::{Reasons, ReplicaError, Request, SettleAction, SettleItem, SettleOp};
@@ -27,6 +27,17 @@ use tokio::time::{Instant, timeout};
 use votes::SettleTally;
 
 pub use super::wire::receive::SettleOutcome;
+
+/// When settlements are recorded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Timing {
+    /// At once. The leases are active.
+    OnTime,
+    /// After a majority has confirmed that the leases, which have expired, were not superseded.
+    Late,
+    /// With the round of another request, or after a delay. Nobody awaits the outcome.
+    Deferred,
+}
 
 /// What a round of settlements does.
 pub(super) enum Round {
@@ -58,12 +69,11 @@ impl Round {
 /// Acknowledges, extends, releases and withdraws leases.
 pub struct Settlements {
     ctx: Context,
-    coalescer: Arc<Coalescer<CoalescedSettlement>>,
 }
 
 impl Settlements {
     pub(super) fn new(ctx: &Context) -> Arc<Self> {
-        Arc::new(Self { ctx: ctx.clone(), coalescer: Coalescer::new(ctx.replica.spawn().clone()) })
+        Arc::new(Self { ctx: ctx.clone() })
     }
 
     /// Settles, extends or releases leases. `is_late` means that the leases have expired from the
@@ -77,7 +87,8 @@ impl Settlements {
         items: Vec<SettleItem>,
         is_late: bool,
     ) -> Vec<SettleOutcome> {
-        self.settle_with_reasons(stream, reader, items, is_late, Reasons::new()).await
+        let timing = if is_late { Timing::Late } else { Timing::OnTime };
+        self.settle_with_reasons(stream, reader, items, timing, Reasons::new()).await
     }
 
     /// Settles like [`Self::settle`], and records failure reasons.
@@ -87,21 +98,21 @@ impl Settlements {
         stream: &StreamRef,
         reader: SubscriptionId,
         items: Vec<SettleItem>,
-        is_late: bool,
+        timing: Timing,
         reasons: Reasons,
     ) -> Vec<SettleOutcome> {
         let current = self.ctx.coordinator.with_current_view(stream);
         let stream = &*current;
         if items.iter().any(|it| !matches!(it.action, SettleAction::Ack | SettleAction::Remove)) {
-            return self.settle_once(stream, reader, items, is_late, reasons).await;
+            return self.settle_once(stream, reader, items, timing, reasons).await;
         }
         let acks = SmallVec::<[_; 1]>::from_slice(&items);
-        let outcomes = self.settle_once(stream, reader, items, is_late, reasons).await;
+        let outcomes = self.settle_once(stream, reader, items, timing, reasons).await;
         // A round fails as soon as a call is refused, which is before the failure detector notices.
         if !outcomes.contains(&SettleOutcome::Unknown) || !self.ctx.coordinator.is_replica(stream) {
             return outcomes;
         }
-        Box::pin(self.retry_after_catch_up(stream, reader, &acks, is_late, outcomes)).await
+        Box::pin(self.retry_after_catch_up(stream, reader, &acks, timing, outcomes)).await
     }
 
     /// Repeats the acknowledgments with an unknown outcome once, after catching up. While a replica
@@ -112,7 +123,7 @@ impl Settlements {
         stream: &StreamRef,
         reader: SubscriptionId,
         items: &[SettleItem],
-        is_late: bool,
+        timing: Timing,
         mut outcomes: Vec<SettleOutcome>,
     ) -> Vec<SettleOutcome> {
         let catch_up = self.ctx.repairer.sync_with_quorum(stream, Instant::now());
@@ -122,7 +133,7 @@ impl Settlements {
         let unknown =
             outcomes.iter_mut().zip(items).filter(|(it, _)| **it == SettleOutcome::Unknown);
         let (unknown, items): (Vec<_>, Vec<SettleItem>) = unknown.unzip();
-        let retried = self.settle_once(stream, reader, items, is_late, Reasons::new()).await;
+        let retried = self.settle_once(stream, reader, items, timing, Reasons::new()).await;
         // The first round may have been recorded, so only a success changes the outcome (G7).
         for (outcome, _) in
             unknown.into_iter().zip(retried).filter(|it| it.1 == SettleOutcome::Done)
@@ -137,7 +148,7 @@ impl Settlements {
         stream: &StreamRef,
         reader: SubscriptionId,
         items: Vec<SettleItem>,
-        is_late: bool,
+        timing: Timing,
         reasons: Reasons,
     ) -> Vec<SettleOutcome> {
         // A sole replica cannot split a vote, but should reject the same extensions
@@ -151,27 +162,27 @@ impl Settlements {
             )
         };
 
-        if !is_late || (stream.view.replicas().len() == 1 && !items.iter().any(is_extension)) {
-            let settlements = self.clone();
+        let is_sole_replica = || stream.view.replicas().len() == 1;
+        if timing != Timing::Late || (is_sole_replica() && !items.iter().any(is_extension)) {
             let count = items.len();
-            let request =
-                CoalescedSettlement { settlements, stream: stream.clone(), reader, items, reasons };
-            if is_small(&request) {
+            let settlement = CombinedSettlement {
+                settlements: self.clone(),
+                stream: stream.clone(),
+                reader,
+                items,
+                reasons,
+                is_awaited: timing != Timing::Deferred,
+            };
+            if !settlement.is_small() {
+                let round = Round::Record(settlement.reasons);
                 return self
-                    .coalescer
-                    .submit(request)
-                    .await
-                    .unwrap_or_else(|| vec![SettleOutcome::Unknown; count]);
+                    .settle_round(stream, reader, settlement.items, round, &mut |_| {})
+                    .await;
             }
-            return self
-                .settle_round(
-                    stream,
-                    reader,
-                    request.items,
-                    Round::Record(request.reasons),
-                    &mut |_| {},
-                )
-                .await;
+
+            let rounds = self.ctx.coordinator.rounds();
+            let outcomes = rounds.submit(Destination::replicas_of(stream), settlement).await;
+            return outcomes.unwrap_or_else(|| vec![SettleOutcome::Unknown; count]);
         }
 
         // The leases may have been superseded, so ask a majority first, and record only the items
@@ -209,12 +220,13 @@ impl Settlements {
         if items.is_empty() {
             return Vec::new();
         }
-        let mut tallies: Vec<_> =
-            items.iter().map(|_| SettleTally::new(&stream.view, check_only)).collect();
+
+        let mut tallies = Tallies::new(items.len(), SettleTally::new(&stream.view, check_only));
         let request = round.into_request(stream, reader, items);
         self.count_votes(stream, request.clone(), &mut tallies, on_early).await;
+
         let mut outcomes: Vec<_> = tallies.iter().map(SettleTally::outcome).collect();
-        if tallies.iter().any(|it| it.needs_retry(&stream.view)) {
+        if !tallies.all(|it| !it.needs_retry(&stream.view)) {
             Box::pin(self.repeat_round(stream, request, tallies, &mut outcomes)).await;
         }
         outcomes
@@ -226,7 +238,7 @@ impl Settlements {
         &self,
         stream: &StreamRef,
         first: QuorumRequest,
-        mut tallies: Vec<SettleTally>,
+        mut tallies: Tallies<SettleTally>,
         outcomes: &mut [SettleOutcome],
     ) {
         let Request::Settle(op) = &*first.request else { return };
@@ -236,22 +248,25 @@ impl Settlements {
         let mut stream = Cow::Borrowed(stream);
 
         loop {
-            let voted = indexes.into_iter().zip(tallies);
-            (indexes, tallies) = voted.filter(|(_, it)| it.needs_retry(&stream.view)).unzip();
-            if indexes.is_empty() {
+            let voted = indexes.into_iter().zip(tallies.iter().cloned());
+            let failed: Vec<_> = voted.filter(|(_, it)| it.needs_retry(&stream.view)).collect();
+            if failed.is_empty() {
                 return;
             }
-
             let Some(next) = retry.next_round(&stream).await else { return };
-            let items: Vec<_> = indexes.iter().map(|i| op.items[*i]).collect();
-            for (tally, item) in tallies.iter_mut().zip(&items) {
-                tally.restart(&next.view, item.action);
+
+            indexes = failed.iter().map(|(index, _)| *index).collect();
+            tallies = Tallies::new(failed.len(), SettleTally::new(&next.view, op.check_only));
+            for (i, (index, mut tally)) in failed.into_iter().enumerate() {
+                tally.restart(&next.view, op.items[index].action);
+                *tallies.get_mut(i) = tally;
             }
 
+            let items = indexes.iter().map(|i| op.items[*i]).collect();
             let op = SettleOp { header: next.header(), items, reasons: op.reasons.clone(), ..*op };
             let request = QuorumRequest { request: Arc::new(Request::Settle(op)), ..first.clone() };
             self.count_votes(&next, request, &mut tallies, &mut |_| {}).await;
-            for (i, tally) in indexes.iter().zip(&tallies) {
+            for (i, tally) in indexes.iter().zip(tallies.iter()) {
                 outcomes[*i] = tally.outcome();
             }
             stream = Cow::Owned(next);
@@ -262,21 +277,19 @@ impl Settlements {
         &self,
         stream: &StreamRef,
         request: QuorumRequest,
-        tallies: &mut [SettleTally],
+        tallies: &mut Tallies<SettleTally>,
         on_early: &mut EarlyOutcomes<'_, SettleOutcome>,
     ) {
         let view = &stream.view;
         let is_final = |it: &SettleTally| it.is_round_over(view) && !it.needs_retry(view);
-        let local = self.ctx.coordinator.local_vote(request.request.clone());
         self.ctx
             .coordinator
-            .broadcast(stream, request, local, |node, response| {
-                for (i, tally) in tallies.iter_mut().enumerate() {
-                    tally.record(node, &response, i);
-                }
-                let is_over = tallies.iter().all(|it| it.is_round_over(view));
-                if !is_over {
-                    on_early(&|i| is_final(&tallies[i]).then(|| tallies[i].outcome()));
+            .broadcast(stream, request, None, |node, response| {
+                votes::record(tallies, node, &response);
+
+                let is_over = tallies.all(|it| it.is_round_over(view));
+                if !is_over && tallies.has_exceptions() {
+                    on_early(&|i| is_final(tallies.get(i)).then(|| tallies.get(i).outcome()));
                 }
                 is_over
             })
@@ -309,20 +322,24 @@ pub(crate) fn unleased_item(position: Position, action: SettleAction) -> SettleI
 }
 
 /// A settlement of active leases whose receipts have been verified.
-struct CoalescedSettlement {
+struct CombinedSettlement {
     settlements: Arc<Settlements>,
     stream: StreamRef,
     reader: SubscriptionId,
     items: Vec<SettleItem>,
     reasons: Reasons,
+    is_awaited: bool,
 }
 
-impl Coalesce for CoalescedSettlement {
-    type Lane = (Generation, SubscriptionId);
+impl Combine for CombinedSettlement {
     type Outcome = Vec<SettleOutcome>;
 
-    fn lane(&self) -> Self::Lane {
-        (self.stream.generation, self.reader)
+    fn is_like(&self, other: &Self) -> bool {
+        self.reader == other.reader
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.is_awaited
     }
 
     fn stream(&mut self) -> &mut StreamRef {
@@ -339,7 +356,7 @@ impl Coalesce for CoalescedSettlement {
 
     /// Responds to each settlement as soon as its outcome is final. Otherwise a lost lease, which
     /// has to wait for all replicas, would delay the whole batch.
-    fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
+    fn run(batch: Vec<Waiting<Self>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let Some((first, _)) = batch.first() else { return };
             let settlements = first.settlements.clone();

@@ -5,7 +5,7 @@ pub(super) mod admin;
 pub(super) mod outcomes;
 pub(super) mod receive;
 pub(super) mod search;
-pub(super) mod send;
+pub(crate) mod send;
 pub(super) mod wait;
 pub(super) mod workers;
 
@@ -18,7 +18,7 @@ use admin::{
 use outcomes::LastOutcome;
 use receive::{Delivery, ReceiveError, ReceiveOptions, SettleOutcome};
 use search::{SearchOptions, SearchPage};
-use send::{NewMessage, Sender, StoreOutcome};
+use send::{SendRequest, SendResult, StoreOutcome};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,8 +45,8 @@ pub struct StreamVersion {
 /// A forwarded operation. Encoded with postcard, so variants may only be appended.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardRequest {
-    /// Store messages. If the flag is set, wait for all replicas instead of a majority.
-    Store(StreamVersion, Sender, Vec<NewMessage>, bool),
+    /// Store messages.
+    Store(Arc<SendRequest>),
     /// Record these acknowledgments, and lease the available messages to this request. The caller
     /// withdraws the leases if it gets no response (ReleaseUndeliveredLeases).
     Receive(StreamVersion, ReceiveOptions, RequesterId, Vec<SettleItem>),
@@ -102,6 +102,10 @@ pub enum ForwardRequest {
     CheckLeases(Vec<LeaseQuery>),
     /// Store a link's copies, if they fit in the queue's `max_bytes`.
     StoreCopies(StreamVersion, Vec<Arc<Envelope>>),
+    /// Run several sends, each with its own result.
+    StoreEach(Vec<Arc<SendRequest>>),
+    /// Respond when the send that was [running](SendResult::Running) under this id has finished.
+    AwaitSend(u64),
 }
 
 /// The result of a forwarded operation.
@@ -148,6 +152,10 @@ pub enum ForwardResult {
     Workers(Vec<(WorkerKey, WorkerReport)>),
     /// For each lease of each query, its remaining time in ms, if the replica knows it.
     LeasesChecked(Vec<Vec<Option<u64>>>),
+    /// One result per send.
+    StoredEach(Vec<SendResult>),
+    /// `None` if the node does not know how the send has ended.
+    SendFinished(Option<Result<Vec<StoreOutcome>, ReplicaError>>),
 }
 
 impl StreamRef {

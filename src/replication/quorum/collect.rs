@@ -101,6 +101,7 @@ impl Coordinator {
     }
 
     fn flush_spares(&self, spares: impl Iterator<Item = NodeId>, deadline: Deadline) {
+        let spares = spares.filter(|node| self.spares.claim_flush(*node));
         for peer in spares.filter_map(|node| self.deps.peers.get(node)) {
             metrics::counter!("tertulia_deferred_syncs_forced_total").increment(1);
             self.deps.replica.spawn().task(peer.flush(deadline.remaining()));

@@ -1,20 +1,21 @@
 //! The coordinator, which collects the quorum for one operation.
 //!
-//! It sends the request to all replicas of the view concurrently and counts their votes in a
+//! It sends the request to all replicas of the view, with the next round, and counts their votes in a
 //! [`Tally`]. It returns as soon as the outcome is certain, and the remaining calls finish in the
 //! background. A stream with a single replica is handled the same way.
 
-use super::batching::{Batcher, Fallback, PeerCall};
 use super::deadline::Deadline;
 use super::peers::{CallError, Peers};
-use super::responses::{ResponseSender, response_channel};
-use super::spares::{SpareRound, Spares};
-use crate::replica::{Replica, StoreFailed};
+use super::responses::response_channel;
+use super::rounds::Rounds;
+use super::rounds::calls::{Call, Caller, Fallback, LocalVote};
+use super::spares::Spares;
+use crate::replica::Replica;
+use crate::replica::votes::Vote;
 use futures_util::FutureExt as _;
 use parking_lot::RwLock;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
@@ -27,14 +28,13 @@ use tertulia_metadata::{Layouts, Registers};
 use tertulia_net::membership::Members;
 use tertulia_protocol::layout::view::View;
 use tertulia_protocol::message::envelope::{Content, Envelope};
-use tertulia_protocol::op::{
-    OpHeader, QuorumOutcome, ReplicaError, Request, Response, Seal, VoterResponse,
-};
+use tertulia_protocol::op::{OpHeader, QuorumOutcome, ReplicaError, Request, Response, Seal};
 use tertulia_protocol::quorum::{Tally, min_responses};
 use tertulia_protocol::record::Value;
 use tertulia_security::encryption::decrypt_envelope;
 use tertulia_security::keys::{DataKey, Keys};
 use tokio::sync::watch;
+use tokio::time::timeout_at;
 
 /// Maximum number of attempts to count messages when replicas disagree on whether a stream is
 /// empty. The attempts are [`CATCH_UP_DELAY`] apart.
@@ -68,7 +68,7 @@ impl StreamRef {
     /// Decrypts a stored message. Returns `None` if it cannot be decrypted or decoded.
     pub fn decrypt(&self, envelope: &Envelope) -> Option<Content> {
         let decrypt = || decrypt_envelope(&self.key, self.generation, envelope);
-        run_cpu_bound(envelope.ciphertext.len(), decrypt)
+        run_cpu_bound(envelope.ciphertext().len(), decrypt)
     }
 }
 
@@ -128,15 +128,24 @@ pub struct Coordinator {
     /// Caches the keys and views of the streams in use. Entries can be rebuilt from the records at
     /// any time.
     streams: RwLock<BTreeMap<Generation, (DataKey, View)>>,
-    batcher: Arc<Batcher>,
+    rounds: Arc<Rounds>,
     pub(super) spares: Spares,
 }
 
 impl Coordinator {
     /// Creates a coordinator for this node's replica.
     pub fn new(deps: CoordinatorDeps) -> Arc<Self> {
+        let replica = deps.replica.clone();
+        let caller = Caller::new(
+            deps.replica.node(),
+            deps.peers.clone(),
+            deps.replica.spawn().clone(),
+            move || replica.store().flush(),
+            deps.replica.budget().plan().send_queue_bytes,
+        );
+
         Arc::new(Self {
-            batcher: Arc::new(Batcher::new(deps.replica.budget().plan().send_queue_bytes)),
+            rounds: Rounds::new(caller),
             deps,
             streams: RwLock::default(),
             spares: Spares::default(),
@@ -146,6 +155,10 @@ impl Coordinator {
     /// Returns this node's replica.
     pub fn replica(&self) -> &Arc<Replica> {
         &self.deps.replica
+    }
+
+    pub(crate) fn rounds(&self) -> &Arc<Rounds> {
+        &self.rounds
     }
 
     pub(crate) fn rng(&self) -> &dyn Rng {
@@ -231,19 +244,18 @@ impl Coordinator {
     }
 
     /// Sends a request to the replicas of a stream and collects responses until the operation's
-    /// deadline (OperationsHaveDeadlines). `local` is this node's own vote. `on_response` is called
-    /// once per response and returns whether the outcome is certain. Any calls still in flight then
-    /// continue in the background.
+    /// deadline (OperationsHaveDeadlines). `cast` is this node's own vote, if it has decided already.
+    /// `on_response` is called once per response and returns whether the outcome is certain. Any
+    /// calls still in flight then continue in the background.
     ///
-    /// If this node is a replica, it has voted on or rejected the request by the time this returns,
-    /// unless it needs a disk read first. Its commit may not be durable yet.
+    /// If this node is a replica, the first poll casts its vote, unless that needs a disk read.
     ///
     /// Returns whether a replica rejected the request because it is not in the stream's view.
     pub(crate) async fn broadcast(
         &self,
         stream: &StreamRef,
         QuorumRequest { request, fallback, needs_all, is_urgent }: QuorumRequest,
-        local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
+        cast: Option<Vote>,
         mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
     ) -> bool {
         let mut has_view_mismatch = false;
@@ -255,15 +267,9 @@ impl Coordinator {
 
         let local_node = self.deps.replica.node();
         let replicas = stream.view.borrowed_replicas();
-        let deadline = stream.deadline;
-
-        if *replicas == [local_node] {
-            let reply = tokio::time::timeout(deadline.remaining(), local).await;
-            on_response(local_node, reply.map_or(Err(CallError::Lost), to_response));
-            return has_view_mismatch;
-        }
-
-        if replicas.contains(&local_node)
+        let is_replica = replicas.contains(&local_node);
+        if is_replica
+            && replicas.len() > 1
             && let Err(error) = self.deps.replica.check_member()
         {
             // This node is in the view but has no vote in the active layout, so it does not call
@@ -274,25 +280,15 @@ impl Coordinator {
             return has_view_mismatch;
         }
 
-        let (sender, receiver) = response_channel(min_responses(&stream.view));
-        let mut round = (!needs_all && Spares::is_eligible(&request))
-            .then(|| self.spares.start_round(&replicas));
-        for node in replicas.iter().copied().filter(|node| *node != local_node) {
-            let request = request.clone();
-            let fallback = fallback.clone();
-            let sender = sender.clone();
-            self.call_replica(
-                node,
-                PeerCall { request, fallback, deadline, responses: sender },
-                round.as_mut(),
-            );
-        }
+        let may_have_spares = replicas.len() > 2 && !needs_all && Spares::is_eligible(&request);
+        let mut round = may_have_spares.then(|| self.spares.start_round(&replicas));
+        let spares = round.as_mut().map(|round| round.assign(local_node)).unwrap_or_default();
 
-        // Only replicas vote.
-        if replicas.contains(&local_node) {
-            self.start_local_vote(local, deadline, sender.clone());
-        }
-        drop(sender);
+        let (responses, receiver) = response_channel(min_responses(&stream.view));
+        let deadline = stream.deadline;
+        let call = Call { request, fallback, deadline, spares, responses, is_repeat: false };
+        let local_vote = if is_replica { self.start_local_vote(&call, cast) } else { None };
+        self.rounds.add_call(stream, call, local_vote);
 
         let patience = if is_urgent { Duration::ZERO } else { PEER_UNRESPONSIVE_AFTER };
         let patience = (!needs_all).then_some(patience);
@@ -300,53 +296,27 @@ impl Coordinator {
         has_view_mismatch
     }
 
-    /// Casts this node's own vote, and sends the response to `responses` once it is durable.
-    fn start_local_vote(
-        &self,
-        local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
-        deadline: Deadline,
-        responses: ResponseSender,
-    ) {
-        let local_node = self.deps.replica.node();
+    /// Casts this node's own vote, unless `cast` has it, and returns the wait for its commit.
+    fn start_local_vote(&self, call: &Call, cast: Option<Vote>) -> Option<LocalVote> {
+        let replica = self.deps.replica.clone();
+        let request = call.request.clone();
+        let responses = call.responses.clone();
+        let expires_at = call.deadline.expires_at();
+
         let mut vote = Box::pin(async move {
-            let reply = tokio::time::timeout(deadline.remaining(), local).await;
-            responses.send((local_node, reply.map_or(Err(CallError::Lost), to_response)));
+            let voting = async {
+                match cast {
+                    Some(vote) => vote.durable().await,
+                    None => replica.handle_own(&request).await,
+                }
+            };
+            let response = timeout_at(expires_at, voting).await.ok().and_then(Result::ok);
+            responses.send((replica.node(), response.ok_or(CallError::Lost)));
         });
 
-        // Poll once before spawning, because the first poll makes the decision. In a spawned task,
-        // it could run after the other replicas have reached a majority.
-        if vote.as_mut().now_or_never().is_none() {
-            self.deps.replica.spawn().task(vote);
-        }
-    }
-
-    /// Sends a request to one replica in the background.
-    fn call_replica(&self, node: NodeId, call: PeerCall, round: Option<&mut SpareRound>) {
-        let Some(peer) = self.deps.peers.get(node) else {
-            call.responses.send((node, Err(CallError::NotSent)));
-            return;
-        };
-
-        let spawn = self.deps.replica.spawn();
-        if let Some(permit) = round.and_then(|round| self.spares.try_assign(round, node)) {
-            spawn.task(Box::pin(async move {
-                call.send_to_spare(&*peer, node).await;
-                drop(permit);
-            }));
-        } else if PeerCall::is_batchable(&call.request) {
-            self.batcher.submit(&**spawn, node, peer, call);
-        } else {
-            spawn.task(Box::pin(async move { call.send(&*peer, node).await }));
-        }
-    }
-
-    /// Returns a future for this node's vote on a request.
-    pub(crate) fn local_vote(
-        &self,
-        request: Arc<Request>,
-    ) -> impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static {
-        let replica = self.deps.replica.clone();
-        async move { replica.handle(&request).await }
+        // The first poll makes the decision. In the task of the round, that could come after the
+        // other replicas have reached a majority.
+        vote.as_mut().now_or_never().is_none().then_some(vote as LocalVote)
     }
 
     /// Sends a request to the replicas of a stream and waits until the outcome is certain. A
@@ -415,9 +385,8 @@ impl Coordinator {
     ) -> PollRound {
         let mut tally = Tally::new(stream.view.clone());
         let mut error = None;
-        let local = self.local_vote(request.clone());
         let has_view_mismatch = self
-            .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
+            .broadcast(stream, QuorumRequest::new(request), None, |node, response| {
                 match response {
                     Ok(Response::Rejected(reason)) => {
                         error = Some(reason);
@@ -491,14 +460,6 @@ impl Coordinator {
         };
         let (tally, _) = self.poll(stream, request, accept).await;
         tally.has_quorum().then_some((min, max))
-    }
-}
-
-/// Converts the local replica's reply to what a call to a peer would return.
-fn to_response(reply: Result<VoterResponse, StoreFailed>) -> Result<Response, CallError> {
-    match reply {
-        Ok(reply) => Ok(reply.response),
-        Err(StoreFailed) => Err(CallError::Lost),
     }
 }
 

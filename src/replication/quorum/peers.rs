@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::encode::encode_sharing;
 use tertulia_base::ids::NodeId;
-use tertulia_base::spliced::SHARED_BYTES_MIN;
+use tertulia_base::spliced::{SHARED_BYTES_MIN, Spliced};
 use tertulia_net::health::HealthTracker;
 use tertulia_net::rpc::{CallRejection as RpcRejection, Class, ClientPool, RpcClient, RpcError};
-use tertulia_protocol::op::{Request, VoterResponse};
+use tertulia_protocol::op::{Request, Round, RoundResponse};
 
-/// The RPC kind of requests to replicas.
+/// The RPC kind of rounds.
 pub const REPLICA_CALL: u16 = 1;
 /// The RPC kind of repair requests.
 pub const REPAIR_CALL: u16 = 2;
-/// The RPC kind of requests to spare replicas, which may defer their fsync.
+/// The RPC kind of rounds for spare replicas, which may defer their fsync.
 pub const SPARE_CALL: u16 = 5;
 
 /// The reason why a call to a replica returned no response.
@@ -42,25 +42,55 @@ impl CallError {
     }
 }
 
-/// A replica on another node.
-pub trait Peer: Send + Sync {
-    /// Sends a request and waits up to `timeout` for the reply.
-    fn call(
-        &self,
-        request: Arc<Request>,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<VoterResponse, CallError>>;
+/// A [`Round`] in the encoding that all replicas get. Clones share the bytes.
+#[derive(Clone)]
+pub struct EncodedRound(Spliced<Bytes>);
 
-    /// Like [`Self::call`], but the replica may defer its fsync, and therefore its reply.
-    fn call_as_spare(
-        &self,
-        request: Arc<Request>,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
-        self.call(request, timeout)
+impl EncodedRound {
+    /// Encodes a round. It shares large messages instead of copying them.
+    pub fn new(round: &Round) -> Self {
+        let requests = round.items.iter().map(|item| &*item.request);
+        let capacity = requests.clone().map(Request::size_hint).sum();
+
+        let stores =
+            requests.filter_map(|it| if let Request::Store(op) = it { Some(op) } else { None });
+        let messages = stores.flat_map(|op| &op.envelopes).map(|envelope| envelope.encoded());
+        let large: Vec<&Bytes> = messages.filter(|it| it.len() >= SHARED_BYTES_MIN).collect();
+
+        Self(encode_sharing(round, capacity, &large).freeze())
     }
 
-    /// Makes the replica sync all deferred commits, and waits for that until the timeout.
+    /// Returns the length in bytes.
+    pub fn size(&self) -> usize {
+        self.0.size()
+    }
+
+    #[cfg(test)]
+    pub(super) fn decode(&self) -> Round {
+        postcard::from_bytes(&self.0.to_vec()).expect("the encoding is valid")
+    }
+}
+
+/// What a round expects of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// It commits at once.
+    Needed,
+    /// It may defer its fsync, and therefore its response. See [`super::spares`].
+    Spare,
+}
+
+/// A replica on another node.
+pub trait Peer: Send + Sync {
+    /// Sends a round and waits up to `timeout` for the response.
+    fn call(
+        &self,
+        round: EncodedRound,
+        role: Role,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<RoundResponse, CallError>>;
+
+    /// Makes the replica sync all deferred commits.
     fn flush(&self, _timeout: Duration) -> BoxFuture<'static, ()> {
         Box::pin(async {})
     }
@@ -152,51 +182,27 @@ impl RemotePeer {
     pub fn from_arc(client: Arc<dyn RpcClient>) -> Self {
         Self { client }
     }
-
-    fn vote(
-        &self,
-        kind: u16,
-        request: Arc<Request>,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
-        let client = self.client.clone();
-        Box::pin(async move {
-            let body = encode_sharing(&*request, request.size_hint(), &large_payloads(&request));
-            match client.call_spliced(Class::Data, kind, body.freeze(), timeout).await {
-                Ok(bytes) => postcard::from_bytes(&bytes).map_err(|_| CallError::Lost),
-                Err(error) => Err(CallError::from_rpc(error)),
-            }
-        })
-    }
-}
-
-/// Returns the ciphertexts that are worth sharing with the encoded request.
-fn large_payloads(request: &Request) -> Vec<&Bytes> {
-    let Request::Store(op) = request else { return Vec::new() };
-    let payloads = op.envelopes.iter().map(|envelope| &envelope.ciphertext);
-    payloads.filter(|payload| payload.len() >= SHARED_BYTES_MIN).collect()
 }
 
 impl Peer for RemotePeer {
     fn call(
         &self,
-        request: Arc<Request>,
+        EncodedRound(body): EncodedRound,
+        role: Role,
         timeout: Duration,
-    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
-        self.vote(REPLICA_CALL, request, timeout)
-    }
-
-    fn call_as_spare(
-        &self,
-        request: Arc<Request>,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
-        self.vote(SPARE_CALL, request, timeout)
+    ) -> BoxFuture<'static, Result<RoundResponse, CallError>> {
+        let client = self.client.clone();
+        let kind = if role == Role::Spare { SPARE_CALL } else { REPLICA_CALL };
+        Box::pin(async move {
+            match client.call_spliced(Class::Data, kind, body, timeout).await {
+                Ok(bytes) => postcard::from_bytes(&bytes).map_err(|_| CallError::Lost),
+                Err(error) => Err(CallError::from_rpc(error)),
+            }
+        })
     }
 
     fn flush(&self, timeout: Duration) -> BoxFuture<'static, ()> {
-        // The reply to a batch, even an empty one, waits until all earlier commits are durable.
-        Box::pin(self.call(Arc::new(Request::Batch(Vec::new())), timeout).map(drop))
+        Box::pin(self.call(EncodedRound::new(&Round::default()), Role::Needed, timeout).map(drop))
     }
 
     fn call_raw(

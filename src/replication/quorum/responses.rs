@@ -21,6 +21,8 @@ struct ResponseQueue {
     /// The number of responses still needed to wake the coordinator.
     missing: usize,
     waker: Option<Waker>,
+    /// Whether the receiver is gone.
+    is_closed: bool,
 }
 
 /// The sending half of the channel.
@@ -39,6 +41,11 @@ pub(crate) fn response_channel(min_responses: usize) -> (ResponseSender, Respons
 }
 
 impl ResponseSender {
+    /// Returns whether the operation has stopped waiting.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.lock().is_closed
+    }
+
     /// Queues a response, and wakes the receiver if enough have arrived.
     pub(crate) fn send(&self, response: NodeResponse) {
         let waker = {
@@ -73,6 +80,12 @@ impl ResponseReceiver {
     /// Returns the queued responses, even if they were too few to wake the receiver.
     pub(crate) fn into_remaining(self) -> Responses {
         std::mem::take(&mut self.0.lock().responses)
+    }
+}
+
+impl Drop for ResponseReceiver {
+    fn drop(&mut self) {
+        self.0.lock().is_closed = true;
     }
 }
 

@@ -9,15 +9,12 @@
 //! The spares of a replica set are the replicas that were slowest to respond. Once per second a
 //! round runs without spares, to check whether they are still the slowest.
 
-use super::batching::PeerCall;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::op::Request;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// How long a spare may defer its fsync.
@@ -25,19 +22,25 @@ pub const SPARE_SYNC_DELAY: Duration = Duration::from_millis(50);
 /// How often the spares are reselected. Once this much time has passed since the last round without
 /// spares, another such round runs to measure which replicas are slowest.
 const RESELECTION_INTERVAL: Duration = Duration::from_secs(1);
-/// The largest request whose fsync a spare may defer, in bytes. A larger one justifies its own
-/// fsync.
-const REQUEST_BYTES_MAX: usize = 16 << 10;
-/// Maximum number of concurrent calls to spares. Further calls are ordinary calls, whose fsync also
+/// The largest round whose fsync a spare may defer, in bytes. A larger one justifies its own fsync.
+const ROUND_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of concurrent calls to a spare. Further calls are ordinary calls, whose fsync also
 /// covers the deferred commits.
 const CALLS_MAX: usize = 64;
 /// Spares are flushed when a round takes this many times the average duration.
 const FLUSH_LATENCY_FACTOR: u32 = 2;
-/// The minimum time between two flushes of the same spare.
+/// Operations that would flush a spare within this time share one flush.
+const SHARED_FLUSH_INTERVAL: Duration = Duration::from_millis(1);
+/// The minimum time between two flushes by one operation.
 const FLUSH_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
 /// Some of the replicas of a stream.
-pub(super) type NodeList = SmallVec<[NodeId; 3]>;
+pub(crate) type NodeList = SmallVec<[NodeId; 3]>;
+
+/// Returns whether a spare may defer a round of this size, while `earlier_calls` await its response.
+pub(super) fn may_defer(round_bytes: usize, earlier_calls: usize) -> bool {
+    round_bytes <= ROUND_BYTES_MAX && earlier_calls < CALLS_MAX
+}
 
 /// Statistics from the recent rounds of one replica set.
 struct RoundStats {
@@ -50,10 +53,11 @@ struct RoundStats {
 }
 
 /// Selects the spares for one coordinator.
+#[derive(Default)]
 pub(super) struct Spares {
     /// Keyed by replica set. Adding an entry removes those that have had no recent round.
     stats: Mutex<BTreeMap<Vec<NodeId>, RoundStats>>,
-    calls: Arc<Semaphore>,
+    flushed_at: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 /// The state of the spares during one request to a replica set.
@@ -69,6 +73,13 @@ pub(super) struct SpareRound {
 }
 
 impl SpareRound {
+    /// Makes the slowest replicas other than `local_node` the spares, and returns them.
+    pub(super) fn assign(&mut self, local_node: NodeId) -> NodeList {
+        self.spares = self.slowest.iter().copied().filter(|node| *node != local_node).collect();
+        self.had_spares = self.has_spares();
+        self.spares.clone()
+    }
+
     /// Returns whether any replica may still be deferring its fsync.
     pub(super) fn has_spares(&self) -> bool {
         !self.spares.is_empty()
@@ -88,16 +99,10 @@ impl SpareRound {
     }
 }
 
-impl Default for Spares {
-    fn default() -> Self {
-        Self { stats: Mutex::default(), calls: Arc::new(Semaphore::new(CALLS_MAX)) }
-    }
-}
-
 impl Spares {
     /// Returns whether a request is of a small, frequent kind whose cost is dominated by the fsync.
     pub(super) fn is_eligible(request: &Request) -> bool {
-        PeerCall::is_batchable(request) && request.size_hint() <= REQUEST_BYTES_MAX
+        request.can_share_round() && request.size_hint() <= ROUND_BYTES_MAX
     }
 
     /// Starts a round that needs only a majority of `replicas`.
@@ -112,26 +117,20 @@ impl Spares {
         SpareRound { started_at, flush_at, slowest, spares: NodeList::new(), had_spares: false }
     }
 
+    /// Returns whether to flush `node` now, which is not the case if another operation just has.
+    pub(super) fn claim_flush(&self, node: NodeId) -> bool {
+        let mut flushed_at = self.flushed_at.lock();
+        let is_due = flushed_at.get(&node).is_none_or(|at| at.elapsed() >= SHARED_FLUSH_INTERVAL);
+        if is_due {
+            flushed_at.insert(node, Instant::now());
+        }
+        is_due
+    }
+
     /// Returns when a read that starts now should turn to `node`, or `None` if it is not a spare.
     pub(super) fn read_at(&self, replicas: &[NodeId], node: NodeId) -> Option<Instant> {
         let round = self.start_round(replicas);
         round.slowest.contains(&node).then_some(round.flush_at)
-    }
-
-    /// Makes a remote replica a spare for this round, if it is eligible. The caller must hold the
-    /// permit during the call.
-    pub(super) fn try_assign(
-        &self,
-        round: &mut SpareRound,
-        node: NodeId,
-    ) -> Option<OwnedSemaphorePermit> {
-        if !round.slowest.contains(&node) {
-            return None;
-        }
-        let permit = self.calls.clone().try_acquire_owned().ok()?;
-        round.spares.push(node);
-        round.had_spares = true;
-        Some(permit)
     }
 
     /// Records a round whose outcome became certain before the `pending` replicas had responded.
@@ -173,7 +172,7 @@ mod tests {
     /// Runs a round that finishes without the `pending` replicas, and returns its spares.
     async fn run_round(spares: &Spares, pending: &[NodeId]) -> Vec<NodeId> {
         let mut round = spares.start_round(&NODES);
-        NODES.into_iter().for_each(|node| drop(spares.try_assign(&mut round, node)));
+        round.assign(NODES[0]);
         advance(ROUND_TIME).await;
         spares.finish_round(&round, &NODES, pending);
         round.next_flush()
@@ -185,7 +184,7 @@ mod tests {
         run_round(&spares, &NODES[2..]).await;
         let mut round = spares.start_round(&NODES);
         let mut flushed_at_ms = Vec::new();
-        let _call = spares.try_assign(&mut round, NODES[2]);
+        round.assign(NODES[0]);
         while round.has_spares() {
             advance(round.flush_at - Instant::now()).await;
             assert_eq!(round.next_flush(), NODES[2..]);
@@ -225,9 +224,9 @@ mod tests {
     async fn spare_calls_and_tracked_sets_are_bounded() {
         let spares = Spares::default();
         run_round(&spares, &NODES[2..]).await;
-        let try_assign = |_| spares.try_assign(&mut spares.start_round(&NODES), NODES[2]);
-        let permits: Vec<_> = (0..2 * CALLS_MAX).filter_map(try_assign).collect();
-        assert_eq!(permits.len(), CALLS_MAX);
+        assert!(may_defer(1, CALLS_MAX - 1) && !may_defer(1, CALLS_MAX));
+        assert!(spares.claim_flush(NODES[2]) && !spares.claim_flush(NODES[2]));
+
         advance(2 * RESELECTION_INTERVAL).await;
         spares.finish_round(&spares.start_round(&NODES[1..]), &NODES[1..], &[]);
         assert_eq!(spares.stats.lock().len(), 1);

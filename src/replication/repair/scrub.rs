@@ -38,7 +38,7 @@ fn read_batch(
     let mut bytes = 0;
     for position in positions {
         match scan::message(store, stream, position) {
-            Ok(Some(message)) => bytes += message.envelope.ciphertext.len() as u64,
+            Ok(Some(message)) => bytes += message.envelope.ciphertext().len() as u64,
             Err(error @ scan::LoadError::UnknownFormat(_)) => return Err(error),
             _ => unreadable.push(position),
         }

@@ -396,7 +396,7 @@ fn read_payloads(
         for position in positions {
             match scan::payload(store, stream, position, is_only_replica)? {
                 Some(message) => {
-                    bytes += message.envelope.ciphertext.len();
+                    bytes += message.envelope.ciphertext().len();
                     stored.push((position, message));
                 }
                 None => corrupt.push(position),

@@ -150,7 +150,8 @@ impl Repairer {
         }
 
         let class = write_class(cell, messages.iter().map(|message| message.envelope.header.dot));
-        let message_bytes = |message: &RepairMessage| message.envelope.ciphertext.len() + ROW_BYTES;
+        let message_bytes =
+            |message: &RepairMessage| message.envelope.ciphertext().len() + ROW_BYTES;
         let bytes = messages.iter().map(message_bytes).sum();
         metrics::counter!("tertulia_messages_repaired_total").increment(messages.len() as u64);
 

@@ -1,8 +1,9 @@
 //! Votes on lease requests, both this node's own as the dispatcher and those of other nodes.
 
+use super::Replica;
 use super::rows::ROW_BYTES;
 use super::stream_cell::StreamCell;
-use super::{Replica, StoreFailed};
+use super::votes::WITH_ROUND;
 use std::sync::Arc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
@@ -10,7 +11,6 @@ use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::{
     LeaseOp, LeaseVote, OpHeader, Purpose, ReplicaError, Response, SettleAction, SettleOp,
-    VoterResponse,
 };
 use tertulia_protocol::stream::Stream;
 use tertulia_store::{Flush, Ticket, WriteClass};
@@ -20,7 +20,7 @@ const WITHDRAWAL_BYTES: usize = 256 * ROW_BYTES;
 
 /// Returns the disk space that a lease request may take.
 fn lease_bytes(op: &LeaseOp) -> usize {
-    let payload_bytes = |envelope: &Arc<Envelope>| envelope.ciphertext.len();
+    let payload_bytes = |envelope: &Arc<Envelope>| envelope.ciphertext().len();
     op.dots.iter().map(|item| ROW_BYTES + item.envelope.as_ref().map_or(0, payload_bytes)).sum()
 }
 
@@ -79,7 +79,7 @@ impl Replica {
     /// token within the same decision, so no other lease can come in between
     /// (FencingTokensIncrease). Messages that would exceed `in_flight_max` or the rate limit are
     /// removed from the end of the request in that decision too, because concurrent receives may
-    /// have picked for the same capacity.
+    /// have picked for the same capacity. The commit starts with the round that sends the request.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the request is rejected, in which case nothing was granted.
@@ -89,7 +89,7 @@ impl Replica {
         op: &mut LeaseOp,
         in_flight_max: usize,
     ) -> Result<(Ticket, Vec<LeaseVote>), ReplicaError> {
-        self.lease_with_flush(cell, op, in_flight_max, Flush::Now)
+        self.lease_with_flush(cell, op, in_flight_max, WITH_ROUND)
     }
 
     fn lease_with_flush(
@@ -139,19 +139,6 @@ impl Replica {
             }
             Ok((self.submit(admission, cell.generation, stream, changes), votes))
         })
-    }
-
-    /// Waits until a ticket from [`Replica::lease`] is durable, and returns the reply with its
-    /// votes.
-    ///
-    /// # Errors
-    /// Returns [`StoreFailed`] if the commit fails.
-    pub(crate) async fn reply_leased(
-        &self,
-        ticket: Ticket,
-        votes: Vec<LeaseVote>,
-    ) -> Result<VoterResponse, StoreFailed> {
-        self.reply(ticket, Response::Leased(votes)).await
     }
 
     /// Returns the leases that a request holds on this replica.

@@ -20,7 +20,7 @@ pub const ROW_BYTES: usize = 160;
 
 /// Returns the size of the rows that storing a message writes, one of them for each subscription.
 pub fn stored_bytes(envelope: &Envelope) -> usize {
-    envelope.ciphertext.len() + (1 + envelope.header.matched.len()) * ROW_BYTES
+    envelope.ciphertext().len() + (1 + envelope.header.matched.len()) * ROW_BYTES
 }
 
 const SEQUENCED: u8 = 0;

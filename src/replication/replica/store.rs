@@ -4,7 +4,8 @@
 use super::admission::Role;
 use super::read::MessageRow;
 use super::stream_cell::{Side, StreamCell};
-use super::{Replica, StoreFailed, settings};
+use super::votes::WITH_ROUND;
+use super::{Replica, settings};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
@@ -12,7 +13,7 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
-use tertulia_protocol::op::{OpHeader, ReplicaError, Response, StoreOp, StoreVote, VoterResponse};
+use tertulia_protocol::op::{OpHeader, ReplicaError, Response, StoreOp, StoreVote};
 use tertulia_protocol::stream::{DeliveryMeta, Position, StoreLimits, Stream};
 use tertulia_store::{Flush, Ticket};
 
@@ -54,7 +55,7 @@ pub struct LocalWrite {
     pub op: StoreOp,
     /// This replica's vote on each message.
     pub votes: Vec<StoreVote>,
-    /// Completes once the votes are durable.
+    /// Completes once the votes are durable. Their commit starts with the round that sends `op`.
     pub ticket: Ticket,
 }
 
@@ -101,6 +102,7 @@ impl Replica {
 
             let op = StoreOp { header, envelopes, closed: DotSet::new() };
             let admission = self.admit_messages(cell, stream, &op, Role::Coordinator)?;
+            let admission = admission.with_flush(WITH_ROUND);
             let (votes, changes) = stream.store(&op, bounds, now_ms, cache_payloads)?;
             let wake_at_ms = stream.readers().next_wake_ms();
             Ok((op, votes, self.submit(admission, cell.generation, stream, changes), wake_at_ms))
@@ -169,7 +171,7 @@ impl Replica {
     /// Like [`Self::originate`], for a link's copies, which already have their ids.
     pub(crate) async fn originate_copies(&self, op: StoreOp) -> Result<LocalWrite, ReplicaError> {
         let _request_guard = self.deps.layouts.start_request();
-        let (ticket, votes) = self.store_batch(&op, Role::Coordinator, Flush::Now).await?;
+        let (ticket, votes) = self.store_batch(&op, Role::Coordinator, WITH_ROUND).await?;
         Ok(LocalWrite { op, votes, ticket })
     }
 
@@ -191,19 +193,6 @@ impl Replica {
         for (id, count) in counts {
             cell.notify(id, Side::Ready, count);
         }
-    }
-
-    /// Waits until a ticket from [`Replica::originate`] is durable, and returns the reply with its
-    /// votes.
-    ///
-    /// # Errors
-    /// Returns [`StoreFailed`] if the commit fails.
-    pub(crate) async fn reply_stored(
-        &self,
-        ticket: Ticket,
-        votes: Vec<StoreVote>,
-    ) -> Result<VoterResponse, StoreFailed> {
-        self.reply(ticket, Response::Stored(votes)).await
     }
 
     pub(crate) async fn handle_store(

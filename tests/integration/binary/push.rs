@@ -291,8 +291,9 @@ async fn websocket_operations_match_http_routes() {
     let extend = json!({ "op": "extend", "receipt": a["receipt"], "lease_seconds": 600 });
     let (status, lease) = socket.request(extend).await;
     assert_eq!((status, &lease["receipt"]), (200, &a["receipt"]));
+    let deferred = json!({ "op": "ack", "receipt": a["receipt"], "defer": true });
+    assert_eq!(socket.request(deferred).await.0, 204);
     let ack = json!({ "op": "ack", "receipt": a["receipt"] });
-    assert_eq!(socket.request(ack.clone()).await.0, 204);
     assert_eq!(socket.request(ack).await.0, 204, "a repeated ack should succeed");
     let release = json!({ "op": "release", "receipt": b["receipt"], "outcome": "failed" });
     assert_eq!(socket.request(release.clone()).await.0, 204);

@@ -24,6 +24,7 @@ mod purges;
 mod read_errors;
 mod records;
 mod retries;
+mod rounds;
 mod sequences;
 mod timing;
 mod topics;

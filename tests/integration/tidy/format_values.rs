@@ -1,6 +1,5 @@
 //! The lines of the snapshot in [`super::formats`] that are computed instead of read from the source.
 
-use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
@@ -10,7 +9,7 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot};
 use tertulia_protocol::layout::view::ViewId;
 use tertulia_protocol::lease::DeliveryRules;
-use tertulia_protocol::message::envelope::{Envelope, Header};
+use tertulia_protocol::message::envelope::{ClearFields, Envelope, Header};
 use tertulia_protocol::message::format::Format;
 use tertulia_protocol::op::{
     LeaseDot, LeaseOp, OpHeader, Purpose, ReleaseOutcome, Seal, SealScope, SettleAction,
@@ -114,13 +113,9 @@ fn keyed_envelope(key: u8) -> Arc<Envelope> {
 fn envelope(logical: u32, dot: Dot, dedup: Option<DedupWindow>) -> Arc<Envelope> {
     let position = (Hlc { wall_ms: NOW_MS, logical, node: NODE }, dot);
     let header = Header::new(position, UserId([0; 16]), [0; 32]);
-    Arc::new(Envelope {
-        format: Format::V1,
-        header: Header { dedup, set_version: 1, matched: READERS.to_vec(), ..header },
-        nonce: [0; 12],
-        ciphertext: Bytes::from_static(b"sealed"),
-        original: None,
-    })
+    let header = Header { dedup, set_version: 1, matched: READERS.to_vec(), ..header };
+    let fields = ClearFields { format: Format::V1, header, original: None };
+    Arc::new(Envelope::new(fields, [0; 12], b"sealed"))
 }
 
 /// Leases a message for the first time, and settles it.

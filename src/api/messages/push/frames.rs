@@ -283,7 +283,12 @@ frame! {
     Unsubscribe { consumer: String } [] |_it, _violations| {}
 }
 frame! {
-    Ack { receipt: String } [RECEIPT] |it, violations| {
+    Ack {
+        receipt: String,
+        /// Whether the client goes on without the response, which may then come later.
+        #[serde(default)]
+        defer: bool,
+    } [RECEIPT] |it, violations| {
         violations.check_text::<Self>("receipt", Some(&it.receipt));
     }
 }

@@ -46,9 +46,13 @@ pub(super) async fn execute(
     match op {
         Op::Send(frame) => send(broker, caller, frame).await,
         Op::Publish(frame) => publish(broker, caller, frame).await,
-        Op::Ack(frame) => settle(broker, caller, Settlement::new(frame.receipt, Action::Ack))
-            .await
-            .map(|_| FrameResult::NoContent),
+        Op::Ack(frame) => {
+            let ack = Settlement {
+                is_awaited: !frame.defer,
+                ..Settlement::new(frame.receipt, Action::Ack)
+            };
+            settle(broker, caller, ack).await.map(|_| FrameResult::NoContent)
+        }
         Op::Release(frame) => {
             let release =
                 release_settlement(frame.receipt, frame.outcome, frame.delay_seconds, frame.reason);

@@ -86,12 +86,12 @@ fn dead_letters_from_other_queues_are_dead_and_have_no_age() {
     let link = LinkId::for_dead_letters([1; 16]);
     let source = Dot::Sequenced { node: NODE_ID, incarnation: INCARNATION, seq: 1 };
     replica.store(envelope(source.derive_copy(link, 1), 1), 0);
-    let mut keyed = (*envelope(Dot::Keyed(KeyedId([7; 16])), 2)).clone();
+    let mut keyed = (**envelope(Dot::Keyed(KeyedId([7; 16])), 2)).clone();
     let stream = Generation([1; 16]);
     let dead_letter_link = Some(link);
     keyed.original = Some(Arc::new(Original { stream, reader: Q, dot: source, dead_letter_link }));
     keyed.header.dedup = None;
-    replica.store(Arc::new(keyed), 0);
+    replica.store(envelope_from(keyed), 0);
     replica.send(3);
     let summary = |replica: &mut TestReplica| {
         let depth = replica.stream.queue_mut().depth();

@@ -3,7 +3,7 @@ use crate::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use crate::layout::view::ViewId;
 use crate::lease::DeliveryRules;
 use crate::lease::GrantRow;
-use crate::message::envelope::{Envelope, Header};
+use crate::message::envelope::{ClearFields, Envelope, Header};
 use crate::message::format::Format;
 use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, ReleaseOutcome, SettleAction, SettleItem,
@@ -60,13 +60,11 @@ pub(crate) fn keyed_envelope(key: u8, content: u8, wall_ms: u64) -> Arc<Envelope
 }
 
 pub(crate) fn envelope_with(header: Header) -> Arc<Envelope> {
-    Arc::new(Envelope {
-        format: Format::V1,
-        header,
-        nonce: [0; 12],
-        ciphertext: Bytes::from_static(b"sealed"),
-        original: None,
-    })
+    envelope_from(ClearFields { format: Format::V1, header, original: None })
+}
+
+pub(crate) fn envelope_from(fields: ClearFields) -> Arc<Envelope> {
+    Arc::new(Envelope::new(fields, [0; 12], b"sealed"))
 }
 
 pub(crate) fn envelope(dot: Dot, wall_ms: u64) -> Arc<Envelope> {

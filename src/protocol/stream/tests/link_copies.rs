@@ -9,13 +9,13 @@ use tertulia_base::ids::Generation;
 const ID: KeyedId = KeyedId([7; 16]);
 
 fn forwarded_message(sent_ms: u64) -> Arc<Envelope> {
-    let mut envelope = (*envelope(Dot::Keyed(ID), sent_ms)).clone();
+    let mut envelope = (**envelope(Dot::Keyed(ID), sent_ms)).clone();
     let stream = Generation([1; 16]);
     let reader = SubscriptionId([2; 16]);
     let dot = Dot::Keyed(KeyedId([3; 16]));
     envelope.original = Some(Arc::new(Original { stream, reader, dot, dead_letter_link: None }));
     envelope.header.dedup = None;
-    Arc::new(envelope)
+    envelope_from(envelope)
 }
 
 impl TestReplica {

@@ -103,10 +103,10 @@ fn conflicting_sets_with_same_version_settle_nothing() {
     let sequenced = a.stream.next_dot(0);
     let keyed = Dot::Keyed(KeyedId([7; 16]));
     for (n, dot) in [(1, sequenced), (2, keyed)] {
-        let mut message = (*envelope(dot, n)).clone();
+        let mut message = (**envelope(dot, n)).clone();
         message.header.set_version = 1;
         message.header.matched = vec![SUB];
-        let op = store_op(vec![Arc::new(message)]);
+        let op = store_op(vec![envelope_from(message)]);
         for replica in [&mut a, &mut c] {
             let (_, changes) = replica.stream.store(&op, LIMITS, 0, true).unwrap();
             replica.commit(changes);

@@ -4,7 +4,7 @@
 use super::lease_ops::{Approval, LeaseAction, Settlement, positions, to_mask};
 use super::streams::{Ballot, Operation, READER, lease, message, store};
 use std::sync::Arc;
-use tertulia_protocol::message::envelope::{Envelope, GroupHash};
+use tertulia_protocol::message::envelope::{ClearFields, Envelope, GroupHash};
 use tertulia_protocol::op::{LeaseDot, LeaseVote};
 use tertulia_protocol::stream::{Position, Stream};
 
@@ -22,9 +22,9 @@ pub(crate) enum GroupOp {
 }
 
 fn grouped_message(position: Position) -> Arc<Envelope> {
-    let mut envelope = Arc::into_inner(message(position, 0)).unwrap();
-    envelope.header.group = Some(GroupHash([1; 16]));
-    Arc::new(envelope)
+    let mut fields = ClearFields::clone(&message(position, 0));
+    fields.header.group = Some(GroupHash([1; 16]));
+    Arc::new(Envelope::new(fields, [0; 12], &[0]))
 }
 
 /// Converts a batch to a bitmask. A bitmask has no order, so the order is checked here.

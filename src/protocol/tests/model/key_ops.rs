@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{NodeId, UserId};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
-use tertulia_protocol::message::envelope::{Envelope, Header};
+use tertulia_protocol::message::envelope::{ClearFields, Envelope, Header};
 use tertulia_protocol::message::format::Format;
 use tertulia_protocol::op::{LeaseDot, LeaseVote, SettleAction, SettleVote, StoreVote};
 use tertulia_protocol::stream::{
@@ -88,13 +88,8 @@ fn message(send: SendId) -> Arc<Envelope> {
     let content = SENDS[usize::from(send)].0;
     let header = Header::new(position(send), UserId([0; 16]), [content; 32]);
     let header = Header { dedup: Some(window(send)), ..header };
-    Arc::new(Envelope {
-        format: Format::V1,
-        header,
-        nonce: [0; 12],
-        ciphertext: vec![content].into(),
-        original: None,
-    })
+    let fields = ClearFields { format: Format::V1, header, original: None };
+    Arc::new(Envelope::new(fields, [0; 12], &[content]))
 }
 
 pub(crate) fn sends_in(mask: u8) -> impl Iterator<Item = SendId> {

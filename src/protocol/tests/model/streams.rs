@@ -13,7 +13,7 @@ use tertulia_base::rules::{Rule, without};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::layout::view::ViewId;
 use tertulia_protocol::lease::DeliveryRules;
-use tertulia_protocol::message::envelope::{Envelope, Header};
+use tertulia_protocol::message::envelope::{ClearFields, Envelope, Header};
 use tertulia_protocol::message::format::Format;
 use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, Reasons, SettleAction, SettleItem, SettleOp,
@@ -136,13 +136,8 @@ fn empty_stream(is_grouped: bool) -> Stream {
 /// Returns a message whose content is a single byte.
 pub(crate) fn message(position: Position, content: u8) -> Arc<Envelope> {
     let header = Header::new(position, UserId([0; 16]), [content; 32]);
-    Arc::new(Envelope {
-        format: Format::V1,
-        header,
-        nonce: [0; 12],
-        ciphertext: vec![content].into(),
-        original: None,
-    })
+    let fields = ClearFields { format: Format::V1, header, original: None };
+    Arc::new(Envelope::new(fields, [0; 12], &[content]))
 }
 
 pub(crate) fn store(stream: &mut Stream, message: Arc<Envelope>, now_ms: u64) -> StoreVote {

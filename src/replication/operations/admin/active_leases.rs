@@ -85,11 +85,10 @@ impl ActiveLeases {
         let mut reports = LeaseReports::default();
         let mut error = None;
         let majority = Notify::new();
-        let local = self.ctx.coordinator.local_vote(request.clone());
         let query = self.ctx.coordinator.broadcast(
             stream,
             QuorumRequest::new(request),
-            local,
+            None,
             |node, response| {
                 match response {
                     Ok(Response::Leases(active)) => {

@@ -8,7 +8,7 @@ use crate::operations::Context;
 use crate::operations::disk_reader::Payload;
 use crate::operations::forward::calls;
 use crate::operations::send::{Sender, Sends, StoreOutcome};
-use crate::operations::settle::{SettleOutcome, Settlements};
+use crate::operations::settle::{SettleOutcome, Settlements, Timing};
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::settings::{purges, reader_rules};
@@ -293,8 +293,7 @@ impl MessageBackup {
         message: &RestoredMessage,
     ) -> Arc<Envelope> {
         let RestoredMessage { position, sender, sent_ms, entered_ms, content, .. } = message;
-        let plaintext = content.to_bytes();
-        let mac = send_mac(&stream.key, &plaintext, UserId([0; 16]), &[]);
+        let mac = send_mac(&stream.key, &content.to_bytes(), UserId([0; 16]), &[]);
         let readers = message.readers.iter().map(|it| it.reader);
 
         let header = Header {
@@ -313,7 +312,7 @@ impl MessageBackup {
             matched: readers.filter(|it| *it != SubscriptionId::QUEUE).collect(),
             ..Header::new(*position, sender.id, mac)
         };
-        self.sends.encrypt_message(stream, header, None, plaintext)
+        self.sends.encrypt_message(stream, header, None, content)
     }
 
     async fn restore_states(
@@ -327,7 +326,6 @@ impl MessageBackup {
             states.chunks(SETTLEMENT_BATCH_MAX).map(move |states| (*reader, states))
         });
 
-        let is_late = false;
         let mut releases = Vec::new();
         for (reader, states) in batches {
             let max_failures =
@@ -346,9 +344,13 @@ impl MessageBackup {
                 }
             }
 
-            releases.push(
-                self.settlements.settle_with_reasons(stream, reader, items, is_late, reasons),
-            );
+            releases.push(self.settlements.settle_with_reasons(
+                stream,
+                reader,
+                items,
+                Timing::OnTime,
+                reasons,
+            ));
         }
 
         // The releases have not started yet. Run a limited number of them at a time.

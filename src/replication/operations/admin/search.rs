@@ -352,7 +352,7 @@ fn decrypt_and_match(
         .zip(payloads)
         .map(|(position, payload)| {
             let Payload::Found(stored) = payload else { return None };
-            bytes += stored.envelope.ciphertext.len() as u64;
+            bytes += stored.envelope.ciphertext().len() as u64;
             let content = stream.decrypt(&stored.envelope)?;
             let is_match = matcher.matches_message(&stored.envelope, &content);
             Some(Candidate { position, stored, content, is_match })

@@ -7,7 +7,7 @@ use crate::operations::wire::admin::{
 use crate::operations::wire::outcomes::LastOutcome;
 use crate::operations::wire::receive::{Delivery, ReceiveError, ReceiveOptions, SettleOutcome};
 use crate::operations::wire::search::{SearchOptions, SearchPage};
-use crate::operations::wire::send::{NewMessage, Sender, StoreOutcome};
+use crate::operations::wire::send::{SendRequest, StoreOutcome};
 use crate::operations::wire::wait::{Probe, WatchChange, WatchEvent, WatchSessionId};
 use crate::operations::wire::workers::{LeaseQuery, WorkerKey, WorkerReport};
 use crate::operations::wire::{ForwardRequest, ForwardResult};
@@ -50,13 +50,8 @@ pub(crate) struct ReceiveResponse {
     pub(crate) acks: Vec<SettleOutcome>,
 }
 
-pub(crate) fn send(
-    stream: &StreamRef,
-    sender: Sender,
-    messages: Vec<NewMessage>,
-    all_replicas: bool,
-) -> Call<Vec<StoreOutcome>> {
-    call!(ForwardRequest::Store(stream.version(), sender, messages, all_replicas), Stored)
+pub(crate) fn send(request: Arc<SendRequest>) -> Call<Vec<StoreOutcome>> {
+    call!(ForwardRequest::Store(request), Stored)
 }
 
 pub(crate) fn store_copies(

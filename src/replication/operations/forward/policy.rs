@@ -68,11 +68,15 @@ impl Policy {
         let query = |timeout| repeatable(timeout, Takeover::Never);
         match request {
             // The other nodes may have corrupt replicas or full disks, so this replica takes over.
-            ForwardRequest::Store(stream, _, messages, _) => Self {
+            ForwardRequest::Store(send) => Self {
                 timeout: OPERATION_TIMEOUT,
-                is_repeatable: are_deduplicated(messages, stream.generation, replica),
+                is_repeatable: are_deduplicated(&send.messages, send.stream.generation, replica),
                 takeover: Takeover::IfUnavailableInTime,
             },
+            // Each of these sends is retried by its own policy.
+            ForwardRequest::StoreEach(_) | ForwardRequest::AwaitSend(_) => {
+                Self { is_repeatable: false, ..query(OPERATION_TIMEOUT) }
+            }
             // The ids of copies derive from their originals.
             ForwardRequest::StoreCopies(..) => {
                 repeatable(OPERATION_TIMEOUT, Takeover::IfUnavailableInTime)
@@ -126,8 +130,8 @@ impl Policy {
     ) -> Result<(), Failure> {
         match (request, response) {
             (_, ForwardResult::Rejected(error)) => Err(Failure::Rejected(*error)),
-            (ForwardRequest::Store(_, _, messages, _), ForwardResult::Stored(outcomes)) => {
-                self.check_stored(messages.len(), outcomes)
+            (ForwardRequest::Store(send), ForwardResult::Stored(outcomes)) => {
+                self.check_stored(send.messages.len(), outcomes)
             }
             (ForwardRequest::StoreCopies(_, envelopes), ForwardResult::Stored(outcomes)) => {
                 self.check_stored(envelopes.len(), outcomes)

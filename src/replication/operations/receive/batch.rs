@@ -132,21 +132,23 @@ impl LeasedBatch {
 
     /// Keeps the first `count` messages, and drops the others as a batch of their own.
     pub fn truncate(&mut self, count: usize) {
-        *self = self.split_off(count);
+        let rest = self.deliveries.split_off(count.min(self.deliveries.len()));
+        drop(self.with_deliveries(rest));
     }
 
-    /// Splits off the first `count` messages, or all if there are fewer, for another client.
-    pub(super) fn split_off(&mut self, count: usize) -> Self {
-        let deliveries = match count < self.deliveries.len() {
-            true => self.deliveries.drain(..count).collect(),
-            false => std::mem::take(&mut self.deliveries),
-        };
-        Self {
-            settlements: self.settlements.clone(),
-            stream: self.stream.clone(),
-            deliveries,
-            ..*self
-        }
+    /// Divides the messages among clients that want up to `counts` of them, and drops the rest.
+    pub(super) fn divide(mut self, counts: impl Iterator<Item = usize>) -> Vec<Self> {
+        let mut rest = std::mem::take(&mut self.deliveries).into_iter();
+        let take = |count| self.with_deliveries(rest.by_ref().take(count).collect());
+        let shares = counts.map(take).collect();
+
+        self.deliveries = rest.collect();
+        shares
+    }
+
+    fn with_deliveries(&self, deliveries: Vec<Delivery>) -> Self {
+        let settlements = self.settlements.clone();
+        Self { settlements, stream: self.stream.clone(), deliveries, ..*self }
     }
 }
 

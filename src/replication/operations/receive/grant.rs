@@ -6,8 +6,9 @@ use super::{Delivery, Lease, ReceiveAttempt, ReceiveError, ReceiveOptions, Recei
 use crate::operations::PerMessage;
 use crate::operations::lease_payloads::with_payloads;
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
-use crate::replica::StoreFailed;
+use crate::quorum::tallies::Tallies;
 use crate::replica::stream_cell::{Side, StreamCell};
+use crate::replica::votes::Vote;
 use std::sync::Arc;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::RequesterId;
@@ -15,7 +16,7 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::failure::Failure;
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::op::{
-    LeaseDot, LeaseOp, LeaseVote, Purpose, Request, Response, SettleAction, VoterResponse,
+    LeaseDot, LeaseOp, LeaseVote, Purpose, Request, Response, SettleAction,
 };
 use tertulia_protocol::quorum::Tally;
 
@@ -96,11 +97,9 @@ impl Receives {
             is_repeat: false,
         };
 
-        let replica = replica.clone();
-        let local = async move { replica.reply_leased(ticket, votes).await };
+        let cast = Vote::Accepted(ticket, Response::Leased(votes));
         let request = QuorumRequest { fallback: Some(fallback), ..QuorumRequest::new(request) };
-        self.count_grants(batch, (options.max_per_group > 1).then_some(&*cell), request, local)
-            .await
+        self.count_grants(batch, (options.max_per_group > 1).then_some(&*cell), request, cast).await
     }
 
     /// Sends the lease request, and returns the part of `batch` that a majority granted.
@@ -110,39 +109,40 @@ impl Receives {
         mut batch: LeasedBatch,
         batched_in: Option<&StreamCell>,
         request: QuorumRequest,
-        local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
+        cast: Vote,
     ) -> Result<LeasedBatch, ReceiveError> {
         let stream_ref = batch.stream.clone();
         let view = stream_ref.view.clone();
-        let mut tallies: PerMessage<Tally> =
-            batch.deliveries.iter().map(|_| Tally::new(view.clone())).collect();
+        let mut tallies = Tallies::new(batch.deliveries.len(), Tally::new(view.clone()));
         let mut voters = Tally::new(view.clone());
         let mut hints = VoteHints::default();
 
         let has_view_mismatch = self
             .ctx
             .coordinator
-            .broadcast(&stream_ref, request, local, |node, response| {
+            .broadcast(&stream_ref, request, Some(cast), |node, response| {
                 match response {
-                    Ok(Response::Leased(votes)) => {
-                        voters.record_yes(node);
-                        for (i, vote) in votes.iter().enumerate().take(tallies.len()) {
-                            if batch.deliveries[i].merge_vote(*vote) {
-                                tallies[i].record_yes(node);
-                            } else {
-                                tallies[i].record_no(node);
-                            }
-                            hints.record(node, batch.deliveries[i].lease.position, *vote);
+                    Ok(Response::Leased(votes)) if votes.len() == tallies.len() => {
+                        let mut are_granted = PerMessage::with_capacity(votes.len());
+                        for (delivery, vote) in batch.deliveries.iter_mut().zip(votes) {
+                            are_granted.push(delivery.merge_vote(vote));
+                            hints.record(node, delivery.lease.position, vote);
                         }
+
+                        voters.record_yes(node);
+                        tallies.record(&are_granted, true, |tally, is_granted| {
+                            if is_granted { tally.record_yes(node) } else { tally.record_no(node) }
+                        });
                     }
                     _ => {
                         voters.record_lost(node);
-                        tallies.iter_mut().for_each(|tally| tally.record_lost(node));
+                        tallies.record_all(|tally| tally.record_lost(node));
                     }
                 }
+
                 // Also wait until it is known whether a majority has responded. The tallies may be
                 // final earlier, but the receive fails without a majority.
-                voters.outcome().is_some() && tallies.iter().all(|tally| tally.outcome().is_some())
+                voters.outcome().is_some() && tallies.all(|tally| tally.outcome().is_some())
             })
             .await;
 

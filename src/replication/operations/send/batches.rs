@@ -49,7 +49,7 @@ fn is_limit(error: ReplicaError) -> bool {
 }
 
 impl Sends {
-    /// Stores the messages of one send without coalescing.
+    /// Stores the messages of one send without combining it with others.
     pub(super) async fn commit_alone(
         &self,
         params: SendParams<'_>,

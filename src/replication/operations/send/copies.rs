@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::message::envelope::Envelope;
-use tertulia_protocol::op::{Request, StoreOp, StoreVote};
+use tertulia_protocol::op::{StoreOp, StoreVote};
 
 impl Sends {
     /// Stores a link's copies in its queue. If that has a `max_bytes`, its dispatcher decides whether
@@ -68,8 +68,6 @@ impl Sends {
         op: StoreOp,
     ) -> Vec<StoreOutcome> {
         let votes = vec![StoreVote::Stored; op.envelopes.len()];
-        let request = Arc::new(Request::Store(op));
-        let local = self.ctx.coordinator.local_vote(request.clone());
-        self.reach_majority(stream, request, votes, local, false, &mut |_| {}).await
+        self.reach_majority(stream, op, &votes, None, false, &mut |_| {}).await
     }
 }

@@ -4,6 +4,7 @@ use super::{NewMessage, SendParams, Sends, StoreOutcome};
 use crate::operations::forward::calls::Call;
 use crate::operations::forward::policy::Failure;
 use crate::operations::forward::{Forwarded, Operation, calls};
+use crate::operations::wire::send::SendRequest;
 use crate::quorum::layout_retry::may_be_layout_error;
 use std::sync::Arc;
 use tertulia_base::ids::NodeId;
@@ -73,12 +74,17 @@ impl Sends {
         params: SendParams<'_>,
         messages: Vec<NewMessage>,
     ) -> Vec<StoreOutcome> {
+        let count = messages.len();
+        let request = Arc::new(SendRequest {
+            stream: params.stream.version(),
+            sender: params.sender.clone(),
+            messages,
+            all_replicas: params.all_replicas,
+        });
+
         let mut may_have_been_stored = false;
-        let send = ForwardedSend {
-            params,
-            messages: &messages,
-            may_have_been_stored: &mut may_have_been_stored,
-        };
+        let send =
+            ForwardedSend { request: &request, may_have_been_stored: &mut may_have_been_stored };
         let outcomes = match self.ctx.forwarder.forward(nodes, params.stream, send).await {
             Forwarded::Done(mut outcomes) => {
                 // `is_local` was set by the node that ran the send. This node stores the message
@@ -90,11 +96,13 @@ impl Sends {
                 }
                 outcomes
             }
-            Forwarded::RunLocally => Box::pin(self.admit(params, messages)).await,
-            Forwarded::Rejected(error) | Forwarded::Unavailable(error) => {
-                vec![StoreOutcome::NotStored(error); messages.len()]
+            Forwarded::RunLocally => {
+                Box::pin(self.admit(params, Arc::unwrap_or_clone(request).messages)).await
             }
-            Forwarded::Unknown => vec![StoreOutcome::Unknown; messages.len()],
+            Forwarded::Rejected(error) | Forwarded::Unavailable(error) => {
+                vec![StoreOutcome::NotStored(error); count]
+            }
+            Forwarded::Unknown => vec![StoreOutcome::Unknown; count],
         };
 
         let after_failover = |outcome| match outcome {
@@ -112,8 +120,7 @@ impl Sends {
 }
 
 struct ForwardedSend<'a> {
-    params: SendParams<'a>,
-    messages: &'a [NewMessage],
+    request: &'a Arc<SendRequest>,
     /// Set if an attempt has an unknown outcome, so that a later rejection is not final.
     may_have_been_stored: &'a mut bool,
 }
@@ -122,8 +129,7 @@ impl Operation for ForwardedSend<'_> {
     type Response = Vec<StoreOutcome>;
 
     fn start_attempt(&mut self) -> Call<Self::Response> {
-        let SendParams { stream, sender, all_replicas } = self.params;
-        calls::send(stream, sender.clone(), self.messages.to_vec(), all_replicas)
+        calls::send(self.request.clone())
     }
 
     fn finish_attempt(&mut self, result: &Result<Self::Response, Failure>) {

@@ -16,13 +16,23 @@ use tertulia_base::limits::{SEND_IDS_PER_SECOND_MAX, SEND_IDS_PER_STREAM_MAX};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
 use tokio::time::Instant;
 
+const PERIOD: Duration = Duration::from_secs(1);
+
 /// Decides which sends get ids.
 #[derive(Default)]
 pub(super) struct SendIdBudget {
-    /// The start of the current second, and the number of ids assigned in it.
-    period: Mutex<Option<(Instant, usize)>>,
+    period: Mutex<Option<Period>>,
     /// The streams that get no ids.
     suspended: Mutex<BTreeSet<Generation>>,
+}
+
+/// The messages that have asked for an id in one second.
+struct Period {
+    started_at: Instant,
+    requested: usize,
+    /// The count of the second before. If it was too high, no ids are given at all, so that heavy
+    /// traffic does not pay for those of its first messages.
+    requested_before: usize,
 }
 
 impl SendIdBudget {
@@ -30,12 +40,18 @@ impl SendIdBudget {
         if self.suspended.lock().contains(&stream) {
             return false;
         }
+
         let mut period = self.period.lock();
-        period.take_if(|(started, _)| started.elapsed() >= Duration::from_secs(1));
-        let (_, used) = period.get_or_insert_with(|| (Instant::now(), 0));
-        let fits = *used + count <= SEND_IDS_PER_SECOND_MAX;
-        *used += if fits { count } else { 0 };
-        fits
+        let ended = period.take_if(|it| it.started_at.elapsed() >= PERIOD);
+        let previous = ended.filter(|it| it.started_at.elapsed() < 2 * PERIOD);
+        let period = period.get_or_insert_with(|| Period {
+            started_at: Instant::now(),
+            requested: 0,
+            requested_before: previous.map_or(0, |it| it.requested),
+        });
+
+        period.requested += count;
+        period.requested.max(period.requested_before) <= SEND_IDS_PER_SECOND_MAX
     }
 }
 
@@ -96,12 +112,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn budget_is_renewed_every_second() {
+    async fn ids_stop_under_load_and_resume_after_a_quiet_second() {
         let budget = SendIdBudget::default();
-        assert!(budget.try_take(STREAM, SEND_IDS_PER_SECOND_MAX - 1));
-        assert!(!budget.try_take(STREAM, 2));
+        for _ in 0..3 {
+            assert!(budget.try_take(STREAM, SEND_IDS_PER_SECOND_MAX));
+            tokio::time::advance(PERIOD).await;
+        }
+
+        assert!(!budget.try_take(STREAM, SEND_IDS_PER_SECOND_MAX + 1));
+        tokio::time::advance(PERIOD).await;
+        assert!(!budget.try_take(STREAM, 1));
+        tokio::time::advance(PERIOD).await;
         assert!(budget.try_take(STREAM, 1));
-        tokio::time::advance(Duration::from_secs(1)).await;
-        assert!(budget.try_take(STREAM, SEND_IDS_PER_SECOND_MAX));
+
+        assert!(!budget.try_take(STREAM, SEND_IDS_PER_SECOND_MAX));
+        tokio::time::advance(2 * PERIOD).await;
+        assert!(budget.try_take(STREAM, 1));
     }
 }

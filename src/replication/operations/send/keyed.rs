@@ -1,8 +1,8 @@
 //! The extra steps of a send with deduplication keys, which other messages may compete for.
 
 use super::{Sends, StoreOutcome};
-use crate::operations::coalescer::EarlyOutcomes;
 use crate::quorum::coordinator::StreamRef;
+use crate::quorum::rounds::batch::EarlyOutcomes;
 use crate::replica::store::LocalWrite;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::{DedupWindow, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
-use tertulia_protocol::op::{ReplicaError, Request, StoreVote};
+use tertulia_protocol::op::{ReplicaError, StoreVote};
 
 /// Backoff schedule for a send that waits for a conflicting message to reach a majority. Repair
 /// takes at most two seconds.
@@ -58,10 +58,6 @@ impl Sends {
         let ids: Vec<Option<KeyedId>> = op.envelopes.iter().map(keyed).collect();
         let local_votes: Vec<StoreVote> = accepted.iter().map(|i| votes[*i]).collect();
 
-        let replica = self.ctx.replica.clone();
-        let reply_votes = local_votes.clone();
-        let local = async move { replica.reply_stored(ticket, reply_votes).await };
-
         // The round numbers only the accepted messages, but `on_early` numbers all of them.
         let mut on_accepted = |outcome_at: &dyn Fn(usize) -> Option<StoreOutcome>| {
             on_early(&|i| outcome_at(accepted.binary_search(&i).ok()?));
@@ -69,9 +65,15 @@ impl Sends {
 
         let mut stored = Vec::new();
         if !accepted.is_empty() {
-            let request = Arc::new(Request::Store(op));
             stored = self
-                .reach_majority(stream, request, local_votes, local, all_replicas, &mut on_accepted)
+                .reach_majority(
+                    stream,
+                    op,
+                    &local_votes,
+                    Some(ticket),
+                    all_replicas,
+                    &mut on_accepted,
+                )
                 .await;
             self.discard_losers(stream, &ids, &mut stored).await;
         }

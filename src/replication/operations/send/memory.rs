@@ -36,12 +36,11 @@ impl Sends {
 
         let op = StoreOp { header: stream.header(), envelopes: Vec::new(), closed: DotSet::new() };
         let request = Arc::new(Request::Store(op));
-        let local = self.ctx.coordinator.local_vote(request.clone());
         let mut accepted = BTreeSet::new();
         let mut rejected = BTreeSet::new();
         self.ctx
             .coordinator
-            .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
+            .broadcast(stream, QuorumRequest::new(request), None, |node, response| {
                 match response {
                     Ok(Response::Rejected(ReplicaError::MemoryLimit)) => _ = rejected.insert(node),
                     Ok(_) => _ = accepted.insert(node),

@@ -1,10 +1,10 @@
 //! Decides which sends are subject to their queue's throttle and to their owner's pace. See
 //! `replica::send_throttle` and `operations::pacing`.
 
-use super::{Dedup, NewMessage, Sends};
-use crate::operations::coalescer::{SMALL_BYTES_MAX, SMALL_MESSAGES_MAX};
+use super::{NewMessage, Sends};
 use crate::operations::pacing::{LARGE_WRITE_BYTES, LARGE_WRITE_ROWS, Pace, paced_owner};
 use crate::quorum::coordinator::StreamRef;
+use crate::quorum::rounds::batch::{SMALL_BYTES_MAX, SMALL_MESSAGES_MAX};
 use crate::replica::routes::Routes;
 use crate::replica::stream_cell::Side;
 use tertulia_base::ids::{SubscriptionId, UserId};
@@ -13,15 +13,6 @@ use tertulia_protocol::stream::Stream;
 
 /// Returns whether the node's CPU is saturated.
 pub type SaturationProbe = Box<dyn Fn() -> bool + Send + Sync>;
-
-/// Returns whether a client is adding the message to the end of the backlog.
-fn can_wait(message: &NewMessage) -> bool {
-    message.content.priority == 0 && message.delay_ms == 0 && is_from_client(message)
-}
-
-fn is_from_client(message: &NewMessage) -> bool {
-    !matches!(message.dedup, Some(Dedup::Copy(..) | Dedup::Tick(_)))
-}
 
 /// Returns the number of ready messages, or 0 if they all wait for their groups.
 fn backlog(stream: &mut Stream) -> u64 {
@@ -52,7 +43,7 @@ impl Sends {
     ) -> Option<(UserId, Pace)> {
         let bytes: usize = messages.iter().map(|it| it.content.size()).sum();
         let is_small = rows.max(messages.len()) <= SMALL_MESSAGES_MAX && bytes <= SMALL_BYTES_MAX;
-        if is_small || !messages.iter().copied().any(is_from_client) {
+        if is_small || !messages.iter().copied().any(NewMessage::is_from_client) {
             return None;
         }
         let owner = paced_owner(self.ctx.replica.catalog(), stream)?;
@@ -66,7 +57,7 @@ impl Sends {
     /// Waits for the queue's consumers, if they are falling behind and the CPU is saturated.
     pub(super) async fn throttle(&self, stream: &StreamRef, messages: &[NewMessage]) {
         if let Some(is_saturated) = self.saturation_probe.get()
-            && messages.iter().all(can_wait)
+            && messages.iter().all(NewMessage::can_wait)
             && let Some(cell) = self.ctx.replica.loaded_cell(stream.generation)
         {
             let timeout = stream.deadline.remaining() / 4;
@@ -78,6 +69,7 @@ impl Sends {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::operations::send::Dedup;
     use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
     use tertulia_protocol::message::envelope::{Body, Content};
 
@@ -92,6 +84,9 @@ mod tests {
             NewMessage { delay_ms: 1, ..plain() },
             NewMessage { dedup: Some(Dedup::Tick(DedupWindow::new(key, 0, 1))), ..plain() },
         ];
-        assert_eq!(messages.each_ref().map(can_wait), [true, true, false, false, false]);
+        assert_eq!(
+            messages.each_ref().map(NewMessage::can_wait),
+            [true, true, false, false, false]
+        );
     }
 }

@@ -1,19 +1,23 @@
-//! Counts the replicas' votes on storing one message.
+//! Counts the replicas' votes on storing messages.
 
 use super::StoreOutcome;
-use crate::quorum::coordinator::StreamRef;
+use crate::quorum::layout_retry::may_be_layout_error;
+use crate::quorum::peers::CallError;
+use crate::quorum::tallies::Tallies;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::NodeId;
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::KeyedId;
 use tertulia_protocol::layout::view::View;
-use tertulia_protocol::message::envelope::Envelope;
-use tertulia_protocol::op::{QuorumOutcome, ReplicaError, StoreOp, StoreVote};
+use tertulia_protocol::message::envelope::{Envelope, Header};
+use tertulia_protocol::op::{QuorumOutcome, ReplicaError, Response, StoreVote};
 use tertulia_protocol::quorum::{Tally, is_quorum};
 use tertulia_protocol::stream::MessageId;
 
 /// A message that holds the deduplication key of another one (RejectKeyConflicts).
+#[derive(Clone)]
 struct Occupant {
     is_same_content: bool,
     /// The earliest timestamp that a replica reported for it.
@@ -22,27 +26,128 @@ struct Occupant {
     nodes: BTreeSet<NodeId>,
 }
 
-/// The votes on one message during a round.
-pub(super) struct StoreTally<'a> {
-    id: MessageId,
-    /// The earliest timestamp under which a replica stores the message.
-    hlc: Hlc,
-    matched: usize,
-    is_duplicate: bool,
+/// The votes on the messages of one request, in one view.
+pub(super) struct StoreVotes<'a> {
+    envelopes: &'a [Arc<Envelope>],
+    tallies: Tallies<StoreTally<'a>>,
+    /// Whether a replica has used up the owner's share of its memory.
+    pub(super) lacks_memory: bool,
+    /// Whether a replica is catching up. A topic's subscriptions may be on a majority of the previous
+    /// view only.
+    pub(super) is_catching_up: bool,
+    /// The highest sequence number that a replica has seen although this node never allocated it, or
+    /// 0. That replica would mistake the next messages for duplicates (IgnoreUnallocatedSequences).
+    pub(super) max_unallocated: u64,
+}
+
+impl<'a> StoreVotes<'a> {
+    /// Starts to count, given the local replica's votes.
+    pub(super) fn new(view: &'a View, envelopes: &'a [Arc<Envelope>], local: &[StoreVote]) -> Self {
+        let mut tallies = Tallies::new(envelopes.len(), StoreTally::new(view));
+        for (i, vote) in local.iter().enumerate() {
+            if matches!(vote, StoreVote::Known(_) | StoreVote::Contested(_)) {
+                tallies.get_mut(i).is_retry = true;
+            }
+        }
+
+        Self { envelopes, tallies, lacks_memory: false, is_catching_up: false, max_unallocated: 0 }
+    }
+
+    /// Records a replica's response. `last_sequence` returns the highest sequence number that this
+    /// node has allocated.
+    pub(super) fn record(
+        &mut self,
+        node: NodeId,
+        response: &Result<Response, CallError>,
+        last_sequence: impl Fn() -> u64,
+    ) {
+        let is_unallocated =
+            |number| rule_on(Rule::IgnoreUnallocatedSequences) && number > last_sequence();
+
+        match response {
+            Ok(Response::Stored(votes)) if votes.len() == self.tallies.len() => {
+                self.tallies.record(votes, StoreVote::Stored, |tally, vote| match vote {
+                    StoreVote::KnownUpTo(number) if is_unallocated(number) => {
+                        self.max_unallocated = self.max_unallocated.max(number);
+                        tally.record_no_response(node);
+                    }
+                    vote => tally.record_vote(node, vote),
+                });
+            }
+            Ok(Response::Rejected(error)) => {
+                self.lacks_memory |= *error == ReplicaError::MemoryLimit;
+                self.is_catching_up |= may_be_layout_error(*error);
+                self.tallies.record_all(|tally| tally.reject(node, *error));
+            }
+            Err(CallError::NotSent) => {
+                self.tallies.record_all(|tally| tally.reject(node, ReplicaError::Overloaded));
+            }
+            Ok(_) | Err(CallError::Lost) => {
+                self.tallies.record_all(|tally| tally.record_no_response(node));
+            }
+        }
+    }
+
+    /// Returns whether no further response can change any outcome.
+    pub(super) fn are_final(&self) -> bool {
+        self.tallies.all(StoreTally::is_final)
+    }
+
+    /// Returns whether every replica has responded or failed.
+    pub(super) fn are_complete(&self) -> bool {
+        self.tallies.all(|it| it.tally.is_complete())
+    }
+
+    /// Returns whether some messages may have an outcome before the others.
+    pub(super) fn may_differ(&self) -> bool {
+        self.tallies.has_exceptions()
+    }
+
+    /// Returns the outcome of a message if it is new and stored on a majority, which no later
+    /// response or round can undo (RejectedMeansNotStored).
+    pub(super) fn early_outcome(&self, index: usize) -> Option<StoreOutcome> {
+        let header = &self.envelopes.get(index)?.header;
+        let tally = self.tallies.get(index);
+        let outcome = tally.tally.has_quorum().then(|| tally.outcome(header));
+        outcome.filter(|it| matches!(it, StoreOutcome::Done { is_duplicate: false, .. }))
+    }
+
+    pub(super) fn outcomes(&self) -> Vec<StoreOutcome> {
+        let messages = self.tallies.iter().zip(self.envelopes);
+        messages.map(|(tally, envelope)| tally.outcome(&envelope.header)).collect()
+    }
+}
+
+/// The votes on one message.
+#[derive(Clone)]
+struct StoreTally<'a> {
+    /// The timestamps under which replicas already had the message.
+    known_as: Vec<Hlc>,
     /// Whether the coordinator's replica had the message before this send.
     is_retry: bool,
     /// Whether a replica that also stores a conflicting message was counted.
     is_contested: bool,
-    is_first_round: bool,
-    pub(super) tally: Tally,
+    tally: Tally,
     /// The conflicting messages that hold this message's key.
     conflicts: BTreeMap<KeyedId, Occupant>,
     view: &'a View,
     last_error: ReplicaError,
 }
 
-impl StoreTally<'_> {
-    pub(super) fn reject(&mut self, node: NodeId, error: ReplicaError) {
+impl<'a> StoreTally<'a> {
+    fn new(view: &'a View) -> Self {
+        Self {
+            known_as: Vec::new(),
+            is_retry: false,
+            is_contested: false,
+            tally: Tally::new(view.clone()),
+            conflicts: BTreeMap::new(),
+            view,
+            last_error: ReplicaError::Overloaded,
+        }
+    }
+
+    fn reject(&mut self, node: NodeId, error: ReplicaError) {
         // An unreachable replica must not hide the limit that the others have reached.
         if error != ReplicaError::Overloaded {
             self.last_error = error;
@@ -50,33 +155,29 @@ impl StoreTally<'_> {
         self.tally.record_no(node);
     }
 
-    pub(super) fn record_vote(&mut self, node: NodeId, vote: Option<&StoreVote>) {
-        match vote.copied() {
-            Some(StoreVote::Stored | StoreVote::KnownUpTo(_)) => self.tally.record_yes(node),
+    fn record_vote(&mut self, node: NodeId, vote: StoreVote) {
+        match vote {
+            StoreVote::Stored | StoreVote::KnownUpTo(_) => self.tally.record_yes(node),
             // The replica may have voted for the conflicting message too
             // (ContestedKeysHaveNoWinner). A retry must succeed, because both messages will be
             // delivered.
-            Some(StoreVote::Contested(_)) if !self.is_retry => self.record_no_response(node),
-            Some(vote @ (StoreVote::Known(hlc) | StoreVote::Contested(hlc))) => {
+            StoreVote::Contested(_) if !self.is_retry => self.record_no_response(node),
+            StoreVote::Known(hlc) | StoreVote::Contested(hlc) => {
                 self.is_contested |= matches!(vote, StoreVote::Contested(_));
-                // Another replica has an earlier send of the message, which this node may have
-                // missed (G8). With the same timestamp, it got this send from repair or an earlier round.
-                self.is_duplicate |= hlc != self.hlc;
-                self.hlc = self.hlc.min(hlc);
+                self.known_as.push(hlc);
                 self.tally.record_yes(node);
             }
-            Some(StoreVote::KeyInUse { by, hlc, is_same_content }) => {
+            StoreVote::KeyInUse { by, hlc, is_same_content } => {
                 self.tally.record_no(node);
                 let new = || Occupant { is_same_content, hlc, nodes: BTreeSet::new() };
                 let occupant = self.conflicts.entry(by).or_insert_with(new);
                 occupant.hlc = occupant.hlc.min(hlc);
                 occupant.nodes.insert(node);
             }
-            None => self.record_no_response(node),
         }
     }
 
-    pub(super) fn record_no_response(&mut self, node: NodeId) {
+    fn record_no_response(&mut self, node: NodeId) {
         self.tally.record_lost(node);
     }
 
@@ -86,34 +187,28 @@ impl StoreTally<'_> {
     }
 
     /// Returns whether no further response can change the outcome.
-    pub(super) fn is_final(&self) -> bool {
+    fn is_final(&self) -> bool {
         let is_disputed = !self.conflicts.is_empty() && !self.tally.is_complete();
         self.tally.has_quorum()
             || self.winner().is_some()
             || (self.tally.outcome().is_some() && !is_disputed)
     }
 
-    /// Returns the outcome if the message is new and stored on a majority, which no later response
-    /// or round can undo (RejectedMeansNotStored). An earlier round may have found a duplicate, so
-    /// this applies only to the first (G8).
-    pub(super) fn early_outcome(&self) -> Option<StoreOutcome> {
-        let is_new = |stored: &StoreOutcome| {
-            matches!(stored, StoreOutcome::Done { is_duplicate: false, .. })
-        };
-        (self.is_first_round && self.tally.has_quorum()).then(|| self.outcome()).filter(is_new)
-    }
-
-    pub(super) fn outcome(&self) -> StoreOutcome {
+    fn outcome(&self, header: &Header) -> StoreOutcome {
         if let Some((id, Occupant { is_same_content, hlc, nodes })) = self.winner() {
             return StoreOutcome::lost_to(*id, *hlc, *is_same_content, nodes.len());
         }
+
+        // Another replica has an earlier send of the message, which this node may have missed (G8).
+        // With the same timestamp, it got this send from repair or an earlier round.
+        let was_sent_before = self.known_as.iter().any(|hlc| *hlc != header.hlc);
         match self.tally.outcome() {
             Some(QuorumOutcome::Done) => StoreOutcome::Done {
-                id: self.id,
-                hlc: self.hlc,
+                id: MessageId::from_position((header.hlc, header.dot)),
+                hlc: self.known_as.iter().copied().fold(header.hlc, Hlc::min),
                 copies: self.tally.yes_count(),
-                is_duplicate: self.is_duplicate,
-                matched: self.matched,
+                is_duplicate: self.is_retry || was_sent_before,
+                matched: header.subscription_count(),
                 is_local: true,
                 is_contested: self.is_contested,
             },
@@ -121,28 +216,4 @@ impl StoreTally<'_> {
             Some(QuorumOutcome::Unknown) | None => StoreOutcome::Unknown,
         }
     }
-}
-
-/// Creates a tally for each message of a round, given the local replica's votes.
-pub(super) fn new_tallies<'a>(
-    stream: &'a StreamRef,
-    op: &StoreOp,
-    votes: &[StoreVote],
-    is_first_round: bool,
-) -> Vec<StoreTally<'a>> {
-    let is_known = |vote| matches!(vote, StoreVote::Known(_) | StoreVote::Contested(_));
-    let new = |(envelope, vote): (&Arc<Envelope>, StoreVote)| StoreTally {
-        id: MessageId::from_position((envelope.header.hlc, envelope.header.dot)),
-        hlc: envelope.header.hlc,
-        matched: envelope.header.subscription_count(),
-        is_duplicate: is_known(vote),
-        is_retry: is_known(vote),
-        is_contested: false,
-        is_first_round,
-        tally: Tally::new(stream.view.clone()),
-        conflicts: BTreeMap::new(),
-        view: &stream.view,
-        last_error: ReplicaError::Overloaded,
-    };
-    op.envelopes.iter().zip(votes.iter().copied()).map(new).collect()
 }

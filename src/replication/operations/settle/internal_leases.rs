@@ -376,10 +376,9 @@ impl InternalLeases {
         // New replicas may have copied a lease without its release, so only the old ones count.
         let mut unavailable = vec![Tally::new(stream.view.old_set_only()); positions.len()];
 
-        let local = self.ctx.coordinator.local_vote(request.request.clone());
         self.ctx
             .coordinator
-            .broadcast(stream, request, local, |node, response| {
+            .broadcast(stream, request, None, |node, response| {
                 if let Ok(Response::Leased(votes)) = response {
                     voters.record_yes(node);
                     highest_counter = highest_counter.max(count_votes(&mut leases, node, &votes));

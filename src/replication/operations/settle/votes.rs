@@ -1,13 +1,31 @@
-//! Counts the replicas' votes on settling one message.
+//! Counts the replicas' votes on settlements.
 
 use super::SettleOutcome;
 use crate::quorum::peers::CallError;
+use crate::quorum::tallies::Tallies;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::layout::view::View;
 use tertulia_protocol::op::{QuorumOutcome, ReplicaError, Response, SettleAction, SettleVote};
 use tertulia_protocol::quorum::{Tally, is_quorum};
 
+/// Records a replica's response in the tallies of all settlements.
+pub(super) fn record(
+    tallies: &mut Tallies<SettleTally>,
+    node: NodeId,
+    response: &Result<Response, CallError>,
+) {
+    match response {
+        Ok(Response::Settled(votes)) if votes.len() == tallies.len() => {
+            tallies.record(votes, SettleVote::Accepted, |it, vote| it.record_vote(node, vote));
+        }
+        Ok(Response::Rejected(error)) => tallies.record_all(|it| it.reject(node, Some(*error))),
+        Err(CallError::NotSent) => tallies.record_all(|it| it.reject(node, None)),
+        Ok(_) | Err(CallError::Lost) => tallies.record_all(|it| it.tally.record_lost(node)),
+    }
+}
+
 /// The votes on one settlement. A layout change can make it take several rounds.
+#[derive(Clone)]
 pub(super) struct SettleTally {
     tally: Tally,
     /// Counts the replicas that report the lease as lost, because another lease was granted or the
@@ -36,39 +54,29 @@ impl SettleTally {
         }
     }
 
-    /// Records the vote at `index` in a replica's response.
-    pub(super) fn record(
-        &mut self,
-        node: NodeId,
-        response: &Result<Response, CallError>,
-        index: usize,
-    ) {
-        if let Ok(Response::Rejected(error)) = response {
-            self.error = Some(*error);
-            self.has_view_mismatch |=
-                matches!(error, ReplicaError::ViewChanged | ReplicaError::NotMember);
-        }
-        match response {
-            Ok(Response::Settled(votes)) => match votes.get(index) {
-                Some(SettleVote::Accepted) => self.tally.record_yes(node),
-                // The replica votes in this view, and has moved on since it recorded the settlement.
-                Some(SettleVote::LeaseLost) if self.ended_on.contains(&node) => {
-                    self.tally.record_yes(node);
-                }
-                Some(SettleVote::LeaseLost) => {
-                    self.tally.record_no(node);
-                    self.loss_reports.record_yes(node);
-                }
-                // The replica abstains because it is missing the message. It may have the message
-                // by the time of a retry.
-                Some(SettleVote::Abstained) | None => self.tally.record_lost(node),
-            },
-            // In a check, such a replica gives no evidence about the lease.
-            Ok(Response::Rejected(_)) | Err(CallError::NotSent) if !self.check_only => {
+    fn record_vote(&mut self, node: NodeId, vote: SettleVote) {
+        match vote {
+            SettleVote::Accepted => self.tally.record_yes(node),
+            // The replica votes in this view, and has moved on since it recorded the settlement.
+            SettleVote::LeaseLost if self.ended_on.contains(&node) => self.tally.record_yes(node),
+            SettleVote::LeaseLost => {
                 self.tally.record_no(node);
+                self.loss_reports.record_yes(node);
             }
-            _ => self.tally.record_lost(node),
+            // The replica abstains because it is missing the message. It may have the message by
+            // the time of a retry.
+            SettleVote::Abstained => self.tally.record_lost(node),
         }
+    }
+
+    /// Records that a replica wrote nothing. `error` is `None` if the request did not reach it.
+    fn reject(&mut self, node: NodeId, error: Option<ReplicaError>) {
+        self.error = error.or(self.error);
+        self.has_view_mismatch |=
+            matches!(error, Some(ReplicaError::ViewChanged | ReplicaError::NotMember));
+
+        // In a check, such a replica gives no evidence about the lease.
+        if self.check_only { self.tally.record_lost(node) } else { self.tally.record_no(node) }
     }
 
     /// Returns whether the round needs no further response. One that may be repeated waits to learn
@@ -143,8 +151,10 @@ mod tests {
                 tally.restart(&view, action);
             }
             for (node, vote) in view.replicas().into_iter().zip(votes) {
-                let rejected = Response::Rejected(ReplicaError::ViewChanged);
-                tally.record(node, &Ok(vote.map_or(rejected, |it| Response::Settled(vec![it]))), 0);
+                match vote {
+                    Some(vote) => tally.record_vote(node, *vote),
+                    None => tally.reject(node, Some(ReplicaError::ViewChanged)),
+                }
             }
         }
         tally.outcome()

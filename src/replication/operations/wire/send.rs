@@ -1,5 +1,6 @@
 //! The parameters and outcomes of a send.
 
+use super::StreamVersion;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
@@ -17,6 +18,25 @@ pub struct Sender {
     pub id: UserId,
     /// The user's name at the time of the send.
     pub name: InlineStr,
+}
+
+/// A send that another node runs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SendRequest {
+    pub(crate) stream: StreamVersion,
+    pub(crate) sender: Sender,
+    pub(crate) messages: Vec<NewMessage>,
+    /// Whether to wait for the replicas beyond the majority.
+    pub(crate) all_replicas: bool,
+}
+
+/// The result of a [`SendRequest`] that shares its call with others.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum SendResult {
+    /// One outcome per message, or why the send was rejected.
+    Finished(Result<Vec<StoreOutcome>, ReplicaError>),
+    /// The send takes longer than the others. The caller awaits it under this id.
+    Running(u64),
 }
 
 /// Identifies repeated attempts to store the same message.
@@ -75,6 +95,20 @@ impl NewMessage {
             only_subscription: None,
             requires_route: false,
         }
+    }
+
+    /// Returns the number of `messages`, and their size in bytes.
+    pub(crate) fn total_size(messages: &[Self]) -> (usize, usize) {
+        (messages.len(), messages.iter().map(|message| message.content.memory_size()).sum())
+    }
+
+    pub(crate) fn is_from_client(&self) -> bool {
+        !matches!(self.dedup, Some(Dedup::Copy(..) | Dedup::Tick(_)))
+    }
+
+    /// Returns whether a client is adding the message to the end of the backlog.
+    pub(crate) fn can_wait(&self) -> bool {
+        self.content.priority == 0 && self.delay_ms == 0 && self.is_from_client()
     }
 
     fn has_key(&self) -> bool {

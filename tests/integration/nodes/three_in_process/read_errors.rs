@@ -170,6 +170,6 @@ async fn late_store_succeeds_if_its_message_is_acknowledged_during_the_read() {
     cluster.settle(deliveries[0].lease.to_settle_item(SettleAction::Ack), false).await;
     replica.store().barrier().await.unwrap();
 
-    let response = vote.await.unwrap().response;
+    let response = vote.await.unwrap();
     assert!(matches!(response, Response::Stored(_)), "{response:?}");
 }

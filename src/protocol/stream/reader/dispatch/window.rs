@@ -282,8 +282,8 @@ impl Payloads {
 
 fn payload_bytes(payload: Option<&StoredMessage>) -> usize {
     payload.map_or(0, |message| {
-        let Envelope { header, ciphertext, .. } = &*message.envelope;
-        size_of::<Envelope>() + size_of_val(&header.matched[..]) + ciphertext.len()
+        let envelope = &message.envelope;
+        size_of::<Envelope>() + size_of_val(&envelope.header.matched[..]) + envelope.encoded().len()
     })
 }
 
