@@ -633,14 +633,12 @@ pub const PULL_MESSAGES_MAX: usize = 128;
 /// Maximum number of messages in a batch of combined sends, receives or settlements. Metric
 /// `tertulia_requests_coalesced_total`.
 pub const COMBINED_MESSAGES_MAX: usize = 256;
-/// Maximum time that a round waits for the earlier ones to reach a majority.
-pub const ROUND_WAIT_MAX: Duration = Duration::from_millis(20);
 /// Maximum time that an acknowledgment which nobody awaits waits for another request's round.
 pub const DEFERRED_ACK_DELAY: Duration = Duration::from_millis(50);
 /// Maximum total size of the requests in one round. One request is always allowed.
 pub const ROUND_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of rounds that one replica has not responded to, which leaves room for forwarded
-/// requests. Further ones are not sent, and reach the replica through repair.
+/// requests. Further ones wait while they are awaited, or else reach the replica through repair.
 pub const ROUND_CALLS_MAX: usize = DATA_CALLS_MAX / 2;
 /// Like [`ROUND_CALLS_MAX`], for the total size of those rounds.
 pub const SEND_QUEUE_BYTES_MAX: usize = 64 << 20;

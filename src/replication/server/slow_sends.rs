@@ -5,7 +5,7 @@ use crate::operations::wire::send::{SendResult, StoreOutcome};
 use crate::quorum::deadline::Deadline;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,14 +21,20 @@ const PATIENCE: Duration = Duration::from_millis(20);
 
 type Outcomes = Result<Vec<StoreOutcome>, ReplicaError>;
 pub(super) type RunningSend = BoxFuture<'static, Outcomes>;
+/// The slow sends that no caller awaits yet, by id.
+type Unclaimed = Mutex<BTreeMap<u64, oneshot::Receiver<Outcomes>>>;
+
+struct SlowSend {
+    /// It is random, so that an id from an earlier process matches none.
+    id: u64,
+    reply: oneshot::Sender<Outcomes>,
+}
 
 /// Runs the sends of shared calls.
 pub(super) struct SlowSends {
     spawn: Arc<dyn Spawn>,
     rng: Arc<dyn Rng>,
-    /// The sends that no caller awaits yet, until their deadline. The ids are random, so that those
-    /// of an earlier process match none.
-    unclaimed: Arc<Mutex<BTreeMap<u64, oneshot::Receiver<Outcomes>>>>,
+    unclaimed: Arc<Unclaimed>,
 }
 
 impl SlowSends {
@@ -56,35 +62,27 @@ impl SlowSends {
         };
         _ = timeout(PATIENCE, draining).await;
 
-        let mut replies = BTreeMap::new();
-        let mut to_result = |(index, outcomes): (usize, Option<Outcomes>)| {
-            outcomes.map(SendResult::Finished).unwrap_or_else(|| {
-                let id = self.rng.u64();
-                let (reply, receiver) = oneshot::channel();
-                self.unclaimed.lock().insert(id, receiver);
-                replies.insert(index, (id, reply));
-                SendResult::Running(id)
-            })
-        };
-        let results = finished.into_iter().enumerate().map(&mut to_result).collect();
-        if replies.is_empty() {
-            return results;
+        let mut slow = BTreeMap::new();
+        let mut results = Vec::with_capacity(finished.len());
+        for (index, outcomes) in finished.into_iter().enumerate() {
+            results.push(match outcomes {
+                Some(outcomes) => SendResult::Finished(outcomes),
+                None => SendResult::Running(slow.entry(index).or_insert(self.register()).id),
+            });
         }
 
-        let unclaimed = self.unclaimed.clone();
-        self.spawn.task(Box::pin(async move {
-            let ids: Vec<u64> = replies.values().map(|(id, _)| *id).collect();
-            while let Ok(Some((index, outcomes))) =
-                timeout_at(deadline.expires_at(), running.next()).await
-            {
-                _ = replies.remove(&index).map(|(_, reply)| reply.send(outcomes));
-            }
-            drop((running, replies));
-
-            sleep_until(deadline.expires_at()).await;
-            ids.iter().for_each(|id| _ = unclaimed.lock().remove(id));
-        }));
+        if !slow.is_empty() {
+            let unclaimed = self.unclaimed.clone();
+            self.spawn.task(Box::pin(finish_all(running, slow, unclaimed, deadline)));
+        }
         results
+    }
+
+    fn register(&self) -> SlowSend {
+        let id = self.rng.u64();
+        let (reply, receiver) = oneshot::channel();
+        self.unclaimed.lock().insert(id, receiver);
+        SlowSend { id, reply }
     }
 
     /// Waits for a send that was still running. Returns `None` if its outcome is unknown.
@@ -92,6 +90,24 @@ impl SlowSends {
         let receiver = self.unclaimed.lock().remove(&id)?;
         receiver.await.ok()
     }
+}
+
+/// Runs the slow sends of one call, each with its index. Forgets them at the deadline.
+async fn finish_all(
+    mut running: impl Stream<Item = (usize, Outcomes)> + Unpin,
+    mut slow: BTreeMap<usize, SlowSend>,
+    unclaimed: Arc<Unclaimed>,
+    deadline: Deadline,
+) {
+    let ids: Vec<u64> = slow.values().map(|send| send.id).collect();
+    let expires_at = deadline.expires_at();
+    while let Ok(Some((index, outcomes))) = timeout_at(expires_at, running.next()).await {
+        _ = slow.remove(&index).map(|send| send.reply.send(outcomes));
+    }
+    drop((running, slow));
+
+    sleep_until(expires_at).await;
+    ids.iter().for_each(|id| _ = unclaimed.lock().remove(id));
 }
 
 #[cfg(test)]
