@@ -58,6 +58,8 @@ pub struct Driver {
     topology_changes_until_ms: u64,
     /// The places whose deletion was requested.
     deleted: BTreeSet<Place>,
+    /// Until when a node may still list each deleted place, by its name and time of creation.
+    listed_until_ms: BTreeMap<(Place, String), u64>,
     /// The source and destination of each move task that may be running.
     move_tasks: BTreeSet<(Place, Option<Place>)>,
     /// The time until which a move or redrive may have added messages to each place.
@@ -100,6 +102,7 @@ impl Driver {
             topology: Topology::default(),
             topology_changes_until_ms: 0,
             deleted: BTreeSet::new(),
+            listed_until_ms: BTreeMap::new(),
             move_tasks: BTreeSet::new(),
             moved_until_ms: BTreeMap::new(),
             dead_letter_queues: BTreeSet::new(),

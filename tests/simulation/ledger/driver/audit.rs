@@ -230,7 +230,12 @@ impl Driver {
             self.finality.forget(place);
             self.order.forget(place);
             self.last_receive_ms.remove(place);
-            if !self.deleted.remove(place) {
+
+            // A node that still has the record in its cache lists the place, which then vanishes twice.
+            let key = (place.clone(), old.field(place, "created_at").to_string());
+            let was_stale = self.listed_until_ms.get(&key).is_some_and(|ms| wall_ms() <= *ms);
+            self.listed_until_ms.entry(key).or_insert(applied_ms);
+            if !self.deleted.remove(place) && !was_stale {
                 return Err(Violation::new("deleted without a request", place.clone()));
             }
         }
