@@ -104,7 +104,7 @@ pub enum ForwardRequest {
     StoreCopies(StreamVersion, Vec<Arc<Envelope>>),
     /// Run several sends, each with its own result.
     StoreEach(Vec<Arc<SendRequest>>),
-    /// Respond when the send that was [running](SendResult::Running) under this id has finished.
+    /// Respond when the send that was still running under this id has finished.
     AwaitSend(u64),
 }
 
