@@ -336,8 +336,14 @@ fn check_rules_of_link() -> TestResult {
     let run = || directed::run(3, MONITOR_INTERVAL, link_after_freeze);
     without(Rule::CoordinatorsApplyMaxBytes, run)?;
 
-    match without(Rule::CoordinatorsApplyMaxBytes, || without(Rule::BatchesSpreadInOrder, run)) {
-        Err(error) if error.contains(OUT_OF_ORDER) => Ok(()),
-        other => Err(format!("expected a batch {OUT_OF_ORDER} without both rules, got {other:?}")),
+    // The race depends on where the queues are placed, so try until a seed has it.
+    for seed in 1..=8 {
+        let run = || directed::run_seed(seed, 3, 3, MONITOR_INTERVAL, link_after_freeze);
+        match without(Rule::CoordinatorsApplyMaxBytes, || without(Rule::BatchesSpreadInOrder, run))
+        {
+            Err(error) if error.contains(OUT_OF_ORDER) => return Ok(()),
+            other => other?,
+        }
     }
+    Err(format!("expected a batch {OUT_OF_ORDER} without both rules"))
 }

@@ -247,8 +247,12 @@ async fn poison_behind_cut_link(script: Rc<Script>) -> TestResult {
             sleep(WARM_UP).await;
             script.get(a, &listing).await?;
         }
+
+        // The simulated network never retransmits, so the cut may have stalled a connection.
         let stats = &script.get(a, QUEUE).await?["stats"];
-        if stats["approximate"] == true {
+        let is_unreachable = |replica: &Value| replica["state"] == "unreachable";
+        let is_stalled = stats["replicas"].as_array().unwrap().iter().any(is_unreachable);
+        if stats["approximate"] == true && !is_stalled {
             return Err(format!("the replicas disagree: {stats}"));
         }
         sleep(5 * WARM_UP).await;
