@@ -7,6 +7,8 @@ import re
 from harness import basic_auth
 from helpers.contract import operations, schema_errors, without_wrappers
 
+# Sent only by a node that forwards the request, or that is shutting down.
+CONDITIONAL_HEADERS = {"X-Dispatcher", "X-Node-Stopping"}
 # Codes that no test can trigger, and why.
 EXEMPT_CODES = {
     "internal": "only a bug in the broker causes it",
@@ -123,7 +125,7 @@ class CheckingClient:
         assert response.headers.get("cache-control") == "no-store", response
         documented = operation.responses.get(str(response.status))
         assert documented is not None, response
-        for name in documented.get("headers", {}):
+        for name in documented.get("headers", {}).keys() - CONDITIONAL_HEADERS:
             assert name.lower() in response.headers, response
         content = documented.get("content", {}).get("application/json")
         if method == "HEAD":
