@@ -633,7 +633,7 @@ pub const PULL_MESSAGES_MAX: usize = 128;
 /// Maximum number of messages in a batch of combined sends, receives or settlements. Metric
 /// `tertulia_requests_coalesced_total`.
 pub const COMBINED_MESSAGES_MAX: usize = 256;
-/// Maximum time that an acknowledgment which nobody awaits waits for another request's round.
+/// Maximum time that a deferred acknowledgment waits for another request's round.
 pub const DEFERRED_ACK_DELAY: Duration = Duration::from_millis(50);
 /// Maximum total size of the requests in one round. One request is always allowed.
 pub const ROUND_BYTES_MAX: usize = 1 << 20;

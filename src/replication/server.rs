@@ -187,6 +187,7 @@ impl ForwardServer {
                 let stream = resolve(target).await?;
                 ForwardResult::Stored(operations.sends.coordinate_copies(&stream, envelopes).await)
             }
+
             ForwardRequest::Receive(target, options, requester, acks) => {
                 let stream = resolve(target).await?;
                 self.serve_receive(&stream, &options, requester, CarriedAcks::new(acks)).await?
@@ -197,6 +198,7 @@ impl ForwardServer {
             | ForwardRequest::Reasons(target, ..) => {
                 self.serve_read(&resolve(target).await?, operation).await?
             }
+
             ForwardRequest::Redrive(target, reader, max) => {
                 let stream = resolve(target).await?;
                 ForwardResult::Redriven(operations.redriver.redrive(&stream, reader, max).await?)

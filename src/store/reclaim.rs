@@ -53,7 +53,7 @@ impl ReclaimStep {
         let is_busy = is_busy || rows.file.is_reading_ahead();
 
         space.refresh(Duration::ZERO);
-        let keeps_spares = is_busy && shared.has_room_for_spares();
+        let keeps_spares = is_busy && shared.has_space_for_spares();
         if !keeps_spares && checkpointer.has_spares() {
             let result = checkpointer.release_spares(&rows.journal);
             result.inspect_err(|error| shared.fail(&error.to_string())).ok()?;

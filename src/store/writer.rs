@@ -94,7 +94,7 @@ impl StoreState {
     }
 
     /// Returns whether so much disk space is free that spare segments cannot make it run low.
-    pub(super) fn has_room_for_spares(&self) -> bool {
+    pub(super) fn has_space_for_spares(&self) -> bool {
         self.space.can_spare(SPARE_SEGMENTS_MAX as u64 * self.rows.journal.segment_bytes)
     }
 
@@ -481,7 +481,7 @@ impl Writer {
         let kind = Checkpoint::SegmentEnd {
             next_record: self.appender.next_record(),
             room_bytes: self.shared.space.free_bytes().saturating_sub(CHECKPOINT_BYTES_MAX),
-            may_keep_spares: self.is_busy && self.shared.has_room_for_spares(),
+            may_keep_spares: self.is_busy && self.shared.has_space_for_spares(),
         };
         let changes = self.shared.rows.freeze();
         self.checkpointer = ready_checkpointer(checkpointer);

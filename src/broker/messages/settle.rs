@@ -157,8 +157,8 @@ impl PendingSettlements {
         }
     }
 
-    /// Returns whether nobody awaits the settlements: neither their client, nor a consumer that an
-    /// order or a limit holds back.
+    /// Returns whether the settlements delay neither their client, nor a consumer that an order or a
+    /// limit holds back.
     fn may_be_deferred(&self, now_ms: impl Fn() -> u64) -> bool {
         let delivery = &self.info.delivery;
         let has_time = |receipt: &Receipt| receipt.expires_ms > now_ms() + DEFERRED_LEASE_MS_MIN;

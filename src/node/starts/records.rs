@@ -88,7 +88,7 @@ impl PeerStarts {
     pub(super) fn update(&self, node: NodeId, address: &str, start: NodeStart) -> bool {
         let is_known = self.start_of(node).is_some_and(|known| known.is_same_start(&start));
         if is_known && self.layouts.current().layout.is_participant(node) {
-            // If the store has no room, the next report tries again.
+            // If the store is full, the next report tries again.
             let _ = self.record(node, address, start);
             self.moves.record_start(node);
         }
@@ -222,7 +222,7 @@ impl PeerStarts {
     }
 
     /// Records a start and its address, unless a later start is known. Submits the change to the
-    /// store without waiting for it, and returns `None` if the store has no room.
+    /// store without waiting for it, and returns `None` if the store is full.
     fn record(&self, node: NodeId, address: &str, reported: NodeStart) -> Option<()> {
         // Hold the lock while submitting, so that the store gets a node's starts in order.
         let mut entries = self.entries.lock();
@@ -240,7 +240,7 @@ impl PeerStarts {
         Some(())
     }
 
-    /// Submits a peer's start to the store. Returns `None` if the store has no room.
+    /// Submits a peer's start to the store. Returns `None` if the store is full.
     fn submit(&self, node: NodeId, address: &str, entry: PeerStart) -> Option<()> {
         let is_same_start = entry.submitted.is_some_and(|it| it.is_same_start(&entry.start));
 

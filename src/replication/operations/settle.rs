@@ -35,7 +35,7 @@ pub enum Timing {
     OnTime,
     /// After a majority has confirmed that the leases, which have expired, were not superseded.
     Late,
-    /// With the round of another request, or after a delay. Nobody awaits the outcome.
+    /// With the round of another request, or after a delay. The client does not wait.
     Deferred,
 }
 

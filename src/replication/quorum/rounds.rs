@@ -43,7 +43,7 @@ const IN_FLIGHT_MAX: usize = 2;
 const ROUND_WAIT_MAX: Duration = Duration::from_millis(5);
 /// A larger call travels alone, because it would delay the others of its round.
 const CALL_BYTES_MAX: usize = ROUND_BYTES_MAX / 4;
-/// The number of messages for which a round starts although nobody awaits them.
+/// The number of messages for which a round starts although all of them are deferred.
 const DEFERRED_MESSAGES_MAX: usize = 32;
 
 /// Where a request goes next. Each destination has its own rounds.
@@ -73,7 +73,7 @@ fn sorted_replicas(stream: &StreamRef) -> NodeList {
 struct OpenRound {
     batches: Batches,
     calls: Calls,
-    /// Set while nobody awaits any of its requests.
+    /// Set while all of its requests are deferred.
     deferred_until: Option<Instant>,
     /// Tells the task that the round may start sooner than it expects.
     is_due: Arc<Notify>,

@@ -42,7 +42,7 @@ impl Backlogs {
         Self { backlogs: Mutex::default(), bytes_max, has_shrunk: Notify::new() }
     }
 
-    /// Adds a round to the backlog of `node`. Returns `None` if there is no room for as long as it
+    /// Adds a round to the backlog of `node`. Returns `None` if that stays full for as long as it
     /// is awaited. Rounds that may be slow get half of the room, so that they do not hold up others.
     pub(super) async fn enter(
         &self,

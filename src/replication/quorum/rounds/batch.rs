@@ -36,7 +36,7 @@ pub(crate) trait Combine: Sized + Send + 'static {
     /// deadline of the batch.
     fn run(batch: Vec<Waiting<Self>>) -> BoxFuture<'static, ()>;
 
-    /// A request that nobody awaits may wait for a round that another request starts.
+    /// A request that is not awaited may wait for a round that another request starts.
     fn is_awaited(&self) -> bool {
         true
     }

@@ -217,7 +217,7 @@ async fn third_round_collects_requests_until_the_first_has_a_majority() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn flood_fills_its_own_round_and_delays_nobody() {
+async fn flood_fills_its_own_round_and_delays_no_other_stream() {
     let fixture = Fixture::new(COMMIT_TIME);
     let requests = (0..3 * COMBINED_MESSAGES_MAX).map(|_| fixture.request(1));
     let flood = async {
