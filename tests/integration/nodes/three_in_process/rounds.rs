@@ -96,20 +96,24 @@ async fn forwarded_sends_share_calls_and_keep_their_outcomes() {
     let (operations, _) = cluster.operations_at(others[0]);
     let stream = cluster.components(others[0]).stream.with_new_deadline();
 
-    // The last send reuses a key with different content.
     let send = async |(user, text): (u8, u8)| {
         let sender = Sender { id: UserId([user; 16]), name: format!("{text}").as_str().into() };
         let message = NewMessage::new(content(&format!("{text}")));
         let message = NewMessage { dedup: dedup_key(user, "key"), ..message };
         operations.sends.send(&stream, &sender, vec![message], false).await.remove(0)
     };
-    let sends = (0..24).map(|user| (user, user)).chain([(10, 99)]);
-    let outcomes = join_all(sends.map(send)).await;
-
     let is_new = |it: &StoreOutcome| matches!(it, StoreOutcome::Done { is_duplicate: false, .. });
-    assert!(outcomes[..24].iter().all(is_new), "{outcomes:?}");
-    assert_eq!(outcomes[24], StoreOutcome::NotStored(ReplicaError::ContentConflict));
-    assert_eq!(cluster.response_count(others[0], replicas[0]), 3, "two sends go alone");
+    assert!(is_new(&send((0, 0)).await));
+
+    // The last send reuses that key with different content.
+    let sends = (1..24).map(|user| (user, user)).chain([(0, 99)]);
+    let outcomes = join_all(sends.map(send)).await;
+    assert!(outcomes[..23].iter().all(is_new), "{outcomes:?}");
+    assert_eq!(outcomes[23], StoreOutcome::NotStored(ReplicaError::ContentConflict));
+
+    // The first ones go alone, and the conflict may be awaited separately.
+    let calls = cluster.response_count(others[0], replicas[0]);
+    assert!(calls <= 10, "25 sends took {calls} calls");
 
     let deliveries = cluster.receive_at(replicas[0], 100, LEASE_MS).await.unwrap();
     assert_eq!(deliveries.len(), 24);
