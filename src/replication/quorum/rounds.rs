@@ -1,9 +1,8 @@
 //! Groups the sends, leases and settlements for a set of replicas into rounds.
 //!
 //! A call and a commit cost several times as much as the requests in them. So a node has one open
-//! round for each replica set, which all queues and topics of that set share. It starts as soon as
-//! fewer than two earlier rounds are waiting for a majority. At light load that is at once, and the
-//! more requests arrive, the more of them share a round.
+//! round for each replica set, which all queues and topics of that set share. At light load it starts
+//! at once, and the more requests arrive, the more of them share a round. [`pipeline`] decides when.
 //!
 //! A round takes these steps:
 //!
@@ -13,38 +12,29 @@
 //!    A batch that has to wait, for example for a disk read, continues alone and joins a later round.
 //! 3. [`calls`] encodes the calls once, and sends those bytes to every replica. Each replica commits
 //!    once and responds once, and each vote goes to the operation that awaits it.
-//!
-//! No request waits for more than one round: a round that is full starts at once, and one that is
-//! slow stops counting after [`ROUND_WAIT_MAX`].
 
 mod backlogs;
 pub(crate) mod batch;
 pub(crate) mod calls;
+mod pipeline;
 
 use super::coordinator::StreamRef;
 use super::spares::NodeList;
-use batch::{Batches, Combine, Waiting};
+use batch::{Combine, Waiting};
 use calls::{Call, Caller, Calls, LocalVote};
+use pipeline::{OpenRound, Pipeline};
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
-use tertulia_base::limits::{DEFERRED_ACK_DELAY, ROUND_BYTES_MAX};
+use tertulia_base::limits::ROUND_BYTES_MAX;
 use tertulia_base::tasks::fail_if_poisoned;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
-/// Maximum number of rounds that wait for a majority: one that the replicas are committing, and one
-/// behind it.
-const IN_FLIGHT_MAX: usize = 2;
-/// Maximum time for which they hold up the next round. Waiting longer would hardly save more.
-const ROUND_WAIT_MAX: Duration = Duration::from_millis(5);
 /// A larger call travels alone, because it would delay the others of its round.
 const CALL_BYTES_MAX: usize = ROUND_BYTES_MAX / 4;
-/// The number of messages for which a round starts although all of them are deferred.
-const DEFERRED_MESSAGES_MAX: usize = 32;
 
 /// Where a request goes next. Each destination has its own rounds.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,48 +59,6 @@ fn sorted_replicas(stream: &StreamRef) -> NodeList {
     replicas
 }
 
-/// The round that has not been sent yet. A task runs it.
-struct OpenRound {
-    batches: Batches,
-    calls: Calls,
-    /// Set while all of its requests are deferred.
-    deferred_until: Option<Instant>,
-    /// Tells the task that the round may start sooner than it expects.
-    is_due: Arc<Notify>,
-}
-
-/// The rounds of one destination.
-#[derive(Default)]
-struct Pipeline {
-    open: Option<OpenRound>,
-    /// When each of the rounds in flight started, by its number.
-    in_flight: BTreeMap<u64, Instant>,
-    started: u64,
-}
-
-impl Pipeline {
-    /// Returns until when the next round has to wait, or `None` if it may start.
-    fn blocked_until(&self) -> Option<Instant> {
-        let earlier_round = self.in_flight.values().nth_back(IN_FLIGHT_MAX - 1);
-        let mut until = earlier_round.map(|started_at| *started_at + ROUND_WAIT_MAX);
-
-        if let Some(OpenRound { batches, deferred_until, .. }) = &self.open {
-            if batches.is_full() {
-                return None;
-            }
-            until =
-                until.max(deferred_until.filter(|_| batches.messages() < DEFERRED_MESSAGES_MAX));
-        }
-        until.filter(|until| *until > Instant::now())
-    }
-
-    fn wake_if_due(&self) {
-        if let Some(open) = self.open.as_ref().filter(|_| self.blocked_until().is_none()) {
-            open.is_due.notify_one();
-        }
-    }
-}
-
 /// Counts a round as in flight until it is dropped.
 struct InFlight {
     rounds: Arc<Rounds>,
@@ -118,14 +66,24 @@ struct InFlight {
     number: u64,
 }
 
+impl InFlight {
+    /// Ends a round whose clients are getting their responses, so that the next may wait for them.
+    fn finish(self) {
+        let Self { rounds, destination, number } = &self;
+        let gathering = rounds.lock().get(destination).and_then(|it| it.gathering_after(*number));
+        if let Some(gathering) = gathering {
+            rounds.join(destination, true, |round| round.gather(gathering));
+        }
+    }
+}
+
 impl Drop for InFlight {
     fn drop(&mut self) {
         let mut pipelines = self.rounds.lock();
         let Some(pipeline) = pipelines.get_mut(&self.destination) else { return };
-        pipeline.in_flight.remove(&self.number);
-        pipeline.wake_if_due();
 
-        if pipeline.open.is_none() && pipeline.in_flight.is_empty() {
+        pipeline.end(self.number);
+        if pipeline.is_empty() {
             pipelines.remove(&self.destination);
         }
     }
@@ -152,7 +110,7 @@ impl Rounds {
     ) -> Option<R::Outcome> {
         let (reply, outcome) = oneshot::channel();
         if let Some(alone) = self.wait_for_round(&destination, (request, reply)) {
-            let _in_flight = self.count_if_forwarded(&destination);
+            let _in_flight = self.count_if_forwarded(&destination, 1);
             R::run(vec![alone]).await;
         }
         outcome.await.ok()
@@ -207,17 +165,8 @@ impl Rounds {
         let mut pipelines = self.lock();
         let pipeline = pipelines.entry(destination.clone()).or_default();
         let is_new = pipeline.open.is_none();
-        let round = pipeline.open.get_or_insert_with(|| OpenRound {
-            batches: Batches::default(),
-            calls: Calls::default(),
-            deferred_until: (!is_awaited).then(|| Instant::now() + DEFERRED_ACK_DELAY),
-            is_due: Arc::default(),
-        });
 
-        if round.deferred_until.take_if(|_| is_awaited).is_some() {
-            round.is_due.notify_one();
-        }
-        add(round);
+        add(pipeline.open_round(is_awaited));
         if !is_new {
             return pipeline.wake_if_due();
         }
@@ -247,7 +196,7 @@ impl Rounds {
         if let Some((calls, in_flight)) = self.close(&destination)
             && let Destination::Replicas(replicas) = &destination
         {
-            self.caller.send(replicas, calls, || drop(in_flight)).await;
+            self.caller.send(replicas, calls, || in_flight.finish()).await;
         }
     }
 
@@ -259,18 +208,20 @@ impl Rounds {
 
     /// Starts the batches of the open round, and returns whether there were any.
     fn start_batches(self: &Arc<Self>, destination: &Destination) -> bool {
-        let take_batches = |it: &mut Pipeline| Some(take(&mut it.open.as_mut()?.batches));
-        let batches = self.lock().get_mut(destination).and_then(take_batches).unwrap_or_default();
+        let batches = self.lock().get_mut(destination).and_then(Pipeline::take_batches);
+        let Some(batches) = batches.filter(|it| !it.is_empty()) else { return false };
 
-        let has_batches = !batches.is_empty();
+        let requests = batches.requests();
         for work in batches.into_work() {
-            let in_flight = self.count_if_forwarded(destination);
+            let in_flight = self.count_if_forwarded(destination, requests);
             batch::start(&**self.caller.spawner(), async move {
                 work.await;
-                drop(in_flight);
+                if let Some(in_flight) = in_flight {
+                    in_flight.finish();
+                }
             });
         }
-        has_batches
+        true
     }
 
     /// Closes the open round, and returns its calls if it has any. Requests that came too late for
@@ -278,11 +229,11 @@ impl Rounds {
     fn close(self: &Arc<Self>, destination: &Destination) -> Option<(Calls, InFlight)> {
         let mut pipelines = self.lock();
         let pipeline = pipelines.get_mut(destination)?;
-        let calls = take(&mut pipeline.open.as_mut()?.calls);
+        let (calls, requests) = pipeline.close()?;
 
-        let has_next = pipeline.open.take_if(|round| round.batches.is_empty()).is_none();
-        let in_flight = (!calls.is_empty()).then(|| self.count(destination, pipeline));
-        if !has_next && pipeline.in_flight.is_empty() {
+        let in_flight = (!calls.is_empty()).then(|| self.count(destination, pipeline, requests));
+        let has_next = pipeline.open.is_some();
+        if pipeline.is_empty() {
             pipelines.remove(destination);
         }
         drop(pipelines);
@@ -294,21 +245,25 @@ impl Rounds {
     }
 
     /// A forwarded batch adds no call to a round, so it counts as a round itself.
-    fn count_if_forwarded(self: &Arc<Self>, destination: &Destination) -> Option<InFlight> {
+    fn count_if_forwarded(
+        self: &Arc<Self>,
+        destination: &Destination,
+        requests: usize,
+    ) -> Option<InFlight> {
         if matches!(destination, Destination::Replicas(_)) {
             return None;
         }
-        Some(self.count(destination, self.lock().entry(destination.clone()).or_default()))
+        Some(self.count(destination, self.lock().entry(destination.clone()).or_default(), requests))
     }
 
-    fn count(self: &Arc<Self>, destination: &Destination, pipeline: &mut Pipeline) -> InFlight {
-        pipeline.started += 1;
-        pipeline.in_flight.insert(pipeline.started, Instant::now());
-        InFlight {
-            rounds: self.clone(),
-            destination: destination.clone(),
-            number: pipeline.started,
-        }
+    fn count(
+        self: &Arc<Self>,
+        destination: &Destination,
+        pipeline: &mut Pipeline,
+        requests: usize,
+    ) -> InFlight {
+        let number = pipeline.start(requests);
+        InFlight { rounds: self.clone(), destination: destination.clone(), number }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Destination, Pipeline>> {

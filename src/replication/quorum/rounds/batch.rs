@@ -80,6 +80,7 @@ impl<R: Combine> AnyBatch for Batch<R> {
 #[derive(Default)]
 pub(super) struct Batches {
     batches: Vec<(Generation, Box<dyn AnyBatch>)>,
+    requests: usize,
     messages: usize,
     bytes: usize,
 }
@@ -89,6 +90,7 @@ impl Batches {
     pub(super) fn push<R: Combine>(&mut self, waiting: Waiting<R>) {
         let (mut request, reply) = waiting;
         let (messages, bytes) = request.size();
+        self.requests += 1;
         self.messages += messages;
         self.bytes += bytes;
 
@@ -113,6 +115,10 @@ impl Batches {
         of_stream
             .filter_map(|(_, batch)| (&mut **batch as &mut dyn Any).downcast_mut::<Batch<R>>())
             .find(|batch| batch.requests[0].0.is_like(request))
+    }
+
+    pub(super) fn requests(&self) -> usize {
+        self.requests
     }
 
     pub(super) fn messages(&self) -> usize {

@@ -1,13 +1,17 @@
 #![allow(clippy::unwrap_used)]
 
+use super::pipeline::{DEFERRED_MESSAGES_MAX, ROUND_WAIT_MAX};
 use super::*;
 use crate::quorum::deadline::Deadline;
 use crate::quorum::peers::{CallError, EncodedRound, Peer, Peers, Role};
 use crate::quorum::responses::response_channel;
 use futures_util::future::{BoxFuture, join, join_all};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 use tertulia_base::env::SystemSpawn;
-use tertulia_base::limits::{COMBINED_MESSAGES_MAX, ROUND_CALLS_MAX, SEND_QUEUE_BYTES_MAX};
+use tertulia_base::limits::{
+    COMBINED_MESSAGES_MAX, DEFERRED_ACK_DELAY, ROUND_CALLS_MAX, SEND_QUEUE_BYTES_MAX,
+};
 use tertulia_base::rng::SystemRng;
 use tertulia_protocol::layout::view::{View, ViewId};
 use tertulia_protocol::op::{
@@ -214,6 +218,38 @@ async fn third_round_collects_requests_until_the_first_has_a_majority() {
     let outcomes = join_all([0, 1, 2, 3].map(arrive_at)).await;
     let expected = [(1, 4), (1, 4), (2, 6), (2, 5)];
     assert_eq!(outcomes, expected.map(|(size, ms)| (Some(size), Duration::from_millis(ms))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_return_one_after_another_share_their_next_round() {
+    let fixture = &Fixture::new(COMMIT_TIME);
+    let client = |pause_ms| async move {
+        fixture.request(1).submit().await;
+        sleep(Duration::from_millis(pause_ms)).await;
+        fixture.request(1).submit().await
+    };
+
+    // The first request of all does not wait for a round, and so is not counted.
+    let first = fixture.request(2).submit();
+    let (_, outcomes) = join(first, join_all([1, 2, 3].map(client))).await;
+
+    let expected = [6, 5, 4].map(|ms| (Some(3), Duration::from_millis(ms)));
+    assert_eq!(outcomes, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_do_not_return_delay_others_by_at_most_one_round() {
+    let fixture = Fixture::new(COMMIT_TIME);
+    submit_all([1; 8].map(|stream| fixture.request(stream))).await;
+    sleep(Duration::from_millis(1)).await;
+
+    let expected = 2 * COMMIT_TIME - Duration::from_millis(1);
+    assert_eq!(fixture.request(2).submit().await, (Some(1), expected));
+    assert_eq!(fixture.request(2).submit().await, (Some(1), COMMIT_TIME));
+
+    submit_all([1; 8].map(|stream| fixture.request(stream))).await;
+    sleep(2 * COMMIT_TIME).await;
+    assert!(fixture.rounds.lock().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
