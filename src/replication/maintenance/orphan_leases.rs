@@ -168,18 +168,24 @@ impl OrphanLeases {
         peers: &[NodeId],
         request: &Arc<Request>,
     ) -> Vec<(NodeId, Vec<bool>)> {
-        let round = &EncodedRound::new(&Round::of(request.clone()));
-        let query = |node: NodeId| async move {
-            let peer = self.ctx.coordinator.peers().get(node)?;
-            let mut response =
-                peer.call(round.clone(), Role::Needed, RESPONSE_TIMEOUT).await.ok()?;
-            match response.votes.pop()? {
-                RoundVote::Cast(Response::BallotsRejected(flags)) => Some((node, flags)),
-                _ => None,
-            }
-        };
+        let round = EncodedRound::new(&Round::of(request.clone()));
+        let queries = peers.iter().map(|node| self.request_rejections(*node, &round));
+        join_all(queries).await.into_iter().flatten().collect()
+    }
 
-        join_all(peers.iter().copied().map(query)).await.into_iter().flatten().collect()
+    /// Returns the response of one peer, if it gives a valid one.
+    async fn request_rejections(
+        &self,
+        node: NodeId,
+        round: &EncodedRound,
+    ) -> Option<(NodeId, Vec<bool>)> {
+        let peer = self.ctx.coordinator.peers().get(node)?;
+        let mut response = peer.call(round.clone(), Role::Needed, RESPONSE_TIMEOUT).await.ok()?;
+
+        match response.votes.pop()? {
+            RoundVote::Cast(Response::BallotsRejected(flags)) => Some((node, flags)),
+            _ => None,
+        }
     }
 
     fn drop_orphaned_grant(

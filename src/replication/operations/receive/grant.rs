@@ -27,15 +27,14 @@ impl Receives {
         mut decrypted: DecryptedBatch,
         stream: &StreamRef,
         options: &ReceiveOptions,
-        ReceiveAttempt { id: requester, started_ms }: ReceiveAttempt,
+        attempt: ReceiveAttempt,
     ) -> Result<LeasedBatch, ReceiveError> {
-        let reader = options.reader;
-        let duration_ms = options.duration_ms;
         let replica = &self.ctx.replica;
         let cell = decrypted.picked.cell.clone();
-        let mut op = lease_op(stream, options, requester, &decrypted.messages);
+        let mut op = lease_op(stream, options, attempt.id, &decrypted.messages);
         let (ticket, votes) =
             replica.lease(&cell, &mut op, options.in_flight_max).map_err(ReceiveError::Rejected)?;
+
         // This replica just allocated the fencing token, so it rejects the token only if another
         // attempt of a keyed request holds leases (OneAttemptHoldsLeases), or if the request was
         // withdrawn.
@@ -49,50 +48,27 @@ impl Receives {
         }
 
         decrypted.messages.truncate(votes.len());
-        let mut attempts = local_attempts(&cell, &op).into_iter();
+        let states = local_attempts(&cell, &op);
+
         // Leave only the messages that this replica did not grant in `picked`, which requeues them
         // on drop. They have no local lease, so no lease expiry would requeue them, regardless of
         // the other votes.
         let mut is_granted = votes.iter().map(|vote| matches!(vote, LeaseVote::Granted { .. }));
         decrypted.picked.messages.retain(|_| is_granted.next() != Some(true));
 
-        let counter = op.counter;
-        let lease = |m: &DecryptedMessage| Lease {
-            position: m.position,
-            requester,
-            counter,
-            receive_count: 0,
-            failure_count: 0,
-            first_received_ms: 0,
-            started_ms,
-            duration_ms,
-        };
-        let deliver = |m: DecryptedMessage| {
-            let attempt = attempts.next().flatten();
-            Delivery {
-                lease: Lease {
-                    failure_count: attempt.map_or(0, |it| it.failure_count),
-                    ..lease(&m)
-                },
-                header: m.stored.envelope.header.clone(),
-                order_hlc: order_hlc(&cell, &m.stored.envelope.header),
-                content: m.content,
-                dead_letter: attempt.and_then(|it| it.dead_letter).filter(|_| options.from_dead),
-                last_error: attempt.and_then(|it| it.failure).map(Failure::without_reason),
-                interruptions: attempt.map_or(0, |it| it.interruptions),
-            }
-        };
-
+        let grant = LocalGrant { cell: &cell, options, attempt, counter: op.counter };
         let request = Arc::new(Request::Lease(op));
         let payloads = decrypted.messages.iter().map(|it| Some(it.stored.clone())).collect();
         let fallback = with_payloads(cell.clone(), request.clone(), payloads);
-        let deliveries = decrypted.messages.drain(..).map(deliver).collect();
+
+        let messages = decrypted.messages.drain(..).zip(states);
+        let deliveries = messages.map(|(message, state)| grant.deliver(message, state)).collect();
 
         // From here on, dropping `batch` withdraws the leases.
         let batch = LeasedBatch {
             settlements: self.settlements.clone(),
             stream: stream.clone(),
-            reader,
+            reader: options.reader,
             deliveries,
             is_repeat: false,
         };
@@ -184,6 +160,42 @@ impl Receives {
         }
 
         if voters.has_quorum() { Ok(batch) } else { Err(ReceiveError::NoQuorum) }
+    }
+}
+
+/// What the leases have in common that the local replica has decided on in one request.
+struct LocalGrant<'a> {
+    cell: &'a StreamCell,
+    options: &'a ReceiveOptions,
+    attempt: ReceiveAttempt,
+    /// The fencing token.
+    counter: u64,
+}
+
+impl LocalGrant<'_> {
+    /// Builds a delivery from a message and its local lease state. The votes complete its lease.
+    fn deliver(&self, message: DecryptedMessage, state: Option<Attempt>) -> Delivery {
+        let lease = Lease {
+            position: message.position,
+            requester: self.attempt.id,
+            counter: self.counter,
+            receive_count: 0,
+            failure_count: state.map_or(0, |it| it.failure_count),
+            first_received_ms: 0,
+            started_ms: self.attempt.started_ms,
+            duration_ms: self.options.duration_ms,
+        };
+
+        let header = &message.stored.envelope.header;
+        Delivery {
+            lease,
+            header: header.clone(),
+            order_hlc: order_hlc(self.cell, header),
+            content: message.content,
+            dead_letter: state.and_then(|it| it.dead_letter).filter(|_| self.options.from_dead),
+            last_error: state.and_then(|it| it.failure).map(Failure::without_reason),
+            interruptions: state.map_or(0, |it| it.interruptions),
+        }
     }
 }
 
