@@ -496,10 +496,18 @@ impl Receiver {
             Handover::Ack | Handover::Expire => None,
         };
 
+        let shared = DeliveryContext {
+            info,
+            address: fingerprint(&info.address),
+            boottime_ms: self.ctx.clock.boottime_ms(),
+            wall_ms: self.ctx.clock.wall_ms(),
+            started_ms,
+            receipts: (!auto_ack).then_some(&*self.receipts),
+            memory,
+        };
         let to_message = |mut delivery: Delivery| {
             caller.redact_content(&mut delivery.content);
-            let message = self.to_received_message(info, delivery, auto_ack, started_ms);
-            ReceivedMessage { memory: memory.clone(), ..message }
+            shared.to_received_message(delivery)
         };
         Ok(deliveries.into_iter().map(to_message).collect())
     }
@@ -569,17 +577,29 @@ impl Receiver {
         worker.record(Activity::Received(&jobs));
         Some(started_ms)
     }
+}
 
-    fn to_received_message(
-        &self,
-        info: &SourceInfo,
-        delivery: Delivery,
-        auto_ack: bool,
-        started_ms: Option<u64>,
-    ) -> ReceivedMessage {
+/// What the messages of one response have in common.
+struct DeliveryContext<'a> {
+    info: &'a SourceInfo,
+    /// See [`Receipt::address`].
+    address: u32,
+    /// The time of the response on both clocks.
+    boottime_ms: u64,
+    wall_ms: u64,
+    /// See [`Receipt::started_ms`].
+    started_ms: Option<u64>,
+    /// `None` if the messages are already acked.
+    receipts: Option<&'a ReceiptCipher>,
+    memory: Option<Arc<Reservation>>,
+}
+
+impl DeliveryContext<'_> {
+    fn to_received_message(&self, delivery: Delivery) -> ReceivedMessage {
+        let info = self.info;
         let Delivery {
             header,
-            content,
+            mut content,
             lease,
             order_hlc,
             dead_letter: record,
@@ -587,16 +607,16 @@ impl Receiver {
             interruptions,
         } = delivery;
 
-        let elapsed_ms = self.ctx.clock.boottime_ms().saturating_sub(lease.started_ms);
+        let elapsed_ms = self.boottime_ms.saturating_sub(lease.started_ms);
         let remaining_ms = lease.duration_ms.saturating_sub(elapsed_ms);
-        let expires_ms = self.ctx.clock.wall_ms() + remaining_ms;
-        let receipt = (!auto_ack).then(|| self.issue_receipt(info, &lease, expires_ms, started_ms));
+        let expires_ms = self.wall_ms + remaining_ms;
+        let receipt = self.receipts.map(|cipher| self.receipt(&lease, expires_ms).encrypt(cipher));
 
         let max_failures = u32::try_from(info.delivery.max_failures).unwrap_or(0);
         let is_ordered = info.delivery.ordering == Ordering::Group && record.is_none();
-        let local_dead_letter =
-            record.map(|record| info.dead_letter_info(record, last_error, &content));
-        let content = Content { dead_letter: local_dead_letter.or(content.dead_letter), ..content };
+        if let Some(record) = record {
+            content.dead_letter = Some(info.dead_letter_info(record, last_error, &content));
+        }
 
         ReceivedMessage {
             id: MessageId::from_position(lease.position).to_text(info.stream.generation),
@@ -614,30 +634,23 @@ impl Receiver {
             is_suspect: is_suspect(interruptions, lease.failure_count, max_failures),
             is_ordered: is_ordered && header.group.is_some(),
             fence: i64::try_from(lease.counter).unwrap_or(i64::MAX),
-            memory: None,
+            memory: self.memory.clone(),
         }
     }
 
-    fn issue_receipt(
-        &self,
-        info: &SourceInfo,
-        lease: &Lease,
-        expires_ms: u64,
-        started_ms: Option<u64>,
-    ) -> String {
-        let receipt = Receipt {
-            generation: info.stream.generation,
-            reader: info.reader,
-            address: fingerprint(&info.address),
+    fn receipt(&self, lease: &Lease, expires_ms: u64) -> Receipt {
+        Receipt {
+            generation: self.info.stream.generation,
+            reader: self.info.reader,
+            address: self.address,
             position: lease.position,
             requester: lease.requester,
             counter: lease.counter,
             receive_count: lease.receive_count,
             failure_count: lease.failure_count,
             expires_ms,
-            started_ms,
-        };
-        receipt.encrypt(&self.receipts)
+            started_ms: self.started_ms,
+        }
     }
 }
 

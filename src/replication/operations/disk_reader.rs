@@ -31,6 +31,15 @@ pub(crate) enum Payload {
     Skipped,
 }
 
+impl Payload {
+    pub(crate) fn found(&self) -> Option<&StoredMessage> {
+        match self {
+            Self::Found(message) => Some(message),
+            Self::Missing | Self::Skipped => None,
+        }
+    }
+}
+
 /// Reads messages from the local replica's disk.
 pub(crate) struct DiskReader {
     replica: Arc<Replica>,

@@ -414,7 +414,6 @@ impl Receives {
     ) -> DecryptedBatch {
         let bytes_max = options.bytes_max;
         let count = picked.messages.len();
-        let now_ms = self.ctx.replica.service_clock().now_ms();
 
         let uncached: Vec<Position> =
             picked.messages.iter().filter(|(_, e)| e.is_none()).map(|(p, _)| *p).collect();
@@ -428,32 +427,28 @@ impl Receives {
             tokio::task::yield_now().await;
         }
 
-        let mut messages = Vec::with_capacity(picked.messages.len());
+        let with_payload = |(position, cached): PickedMessage| {
+            let payload = cached.map(Payload::Found).or_else(|| payloads.next());
+            (position, payload.unwrap_or(Payload::Skipped))
+        };
+        let mut read: Vec<_> = picked.messages.drain(..).map(with_payload).collect();
+        let ReceiveOptions { reader, retention_ms, .. } = *options;
+        self.ctx.replica.remove_expired(
+            &picked.cell,
+            reader,
+            retention_ms,
+            &mut read,
+            Payload::found,
+        );
+
+        let mut messages = Vec::with_capacity(read.len());
         let mut bytes = 0;
         let mut rest = Vec::new();
-        for (position, payload) in std::mem::take(&mut picked.messages) {
-            let result = match payload {
-                Some(payload) => Payload::Found(payload),
-                None => payloads.next().unwrap_or(Payload::Skipped),
-            };
-
+        for (position, result) in read {
             let is_full = bytes >= bytes_max && !messages.is_empty();
             match result {
                 Payload::Found(payload) if is_full => rest.push((position, Some(payload))),
                 Payload::Skipped => rest.push((position, None)),
-                Payload::Found(stored)
-                    if self.ctx.replica.has_expired(
-                        &picked.cell,
-                        options.reader,
-                        options.retention_ms,
-                        &stored,
-                    ) =>
-                {
-                    picked
-                        .cell
-                        .with_reader_mut(options.reader, |it| it.mark_expired(position, now_ms));
-                    picked.cell.schedule_maintenance();
-                }
                 Payload::Found(stored) => match stream.decrypt(&stored.envelope) {
                     Some(content) => {
                         bytes += content.memory_size();

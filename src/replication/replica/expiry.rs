@@ -10,17 +10,32 @@ use tertulia_protocol::op::{LeaseDot, LeaseOp, LeaseVote, ReplicaError};
 use tertulia_protocol::stream::{Position, Stream};
 
 impl Replica {
-    /// Returns whether a message has expired for a reader with the given retention.
-    pub(crate) fn has_expired(
+    /// Removes the messages that have expired for a reader with the given retention, and leaves
+    /// them to maintenance. `stored` returns an item's message, if that has been read.
+    pub(crate) fn remove_expired<T>(
         &self,
         cell: &StreamCell,
         reader: SubscriptionId,
         retention_ms: u64,
-        message: &StoredMessage,
-    ) -> bool {
+        items: &mut Vec<(Position, T)>,
+        stored: impl Fn(&T) -> Option<&StoredMessage>,
+    ) {
+        let count = items.len();
         self.with_state(cell, |state, now_ms| {
-            state.expires_at_ms(reader, message, retention_ms) <= now_ms
-        })
+            items.retain(|(position, item)| {
+                let expires_at_ms =
+                    stored(item).map(|it| state.expires_at_ms(reader, it, retention_ms));
+                let has_expired = expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+                if has_expired {
+                    state.with_reader_mut(reader, |it| it.mark_expired(*position, now_ms));
+                }
+                !has_expired
+            });
+        });
+
+        if items.len() < count {
+            cell.schedule_maintenance();
+        }
     }
 
     /// Returns, for each message of a lease request, the vote that rejects it, or `None` if it has
