@@ -133,13 +133,22 @@ impl Encode for u8 {
 impl Encode for u64 {
     #[inline]
     fn write_to(&self, out: &mut Vec<u8>) {
-        let mut rest = *self;
-        while rest >= 0x80 {
-            out.push(rest.to_le_bytes()[0] | 0x80);
-            rest >>= 7;
+        match u8::try_from(*self) {
+            Ok(byte @ ..0x80) => out.push(byte),
+            _ => write_long_varint(*self, out),
         }
-        out.push(rest.to_le_bytes()[0]);
     }
+}
+
+/// Node ids and timestamps take up to ten bytes. Writing all ten and cutting off the unused ones is
+/// faster than deciding on each.
+fn write_long_varint(value: u64, out: &mut Vec<u8>) {
+    let bytes: [u8; 10] = std::array::from_fn(|i| (value >> (7 * i)).to_le_bytes()[0] | 0x80);
+    let last = out.len() + value.ilog2() as usize / 7;
+
+    out.extend_from_slice(&bytes);
+    out.truncate(last + 1);
+    out[last] &= 0x7f;
 }
 
 impl Encode for u16 {

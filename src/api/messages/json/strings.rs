@@ -56,7 +56,8 @@ pub(super) fn write_string(text: &str, out: &mut Vec<u8>) {
     }
 
     // The last bytes of the text include the rest, and can be examined as a whole block.
-    if bytes.last_chunk().is_none_or(needs_escapes) {
+    let last_block = bytes.last_chunk::<BLOCK_BYTES>();
+    if last_block.map_or_else(|| needs_escapes(rest), |block| needs_escapes(block)) {
         write_translated(rest, out);
     } else {
         out.extend_from_slice(rest);
@@ -65,12 +66,12 @@ pub(super) fn write_string(text: &str, out: &mut Vec<u8>) {
     out.push(b'"');
 }
 
-#[inline]
-fn needs_escapes(block: &[u8; BLOCK_BYTES]) -> bool {
+#[inline(always)]
+fn needs_escapes(bytes: &[u8]) -> bool {
     // Without an early exit, the compiler vectorizes this loop. Flipping bit 1 swaps the quote with
     // the space, so that one comparison finds it along with the control characters.
     let mut is_needed = false;
-    for &byte in block {
+    for &byte in bytes {
         is_needed |= ((byte ^ 2) <= b' ') | (byte == b'\\');
     }
     is_needed
