@@ -5,7 +5,8 @@ use common::process::Process;
 use futures_util::{SinkExt as _, StreamExt as _};
 use serde_json::{Value, json};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use tertulia_base::limits::DEFERRED_ACK_DELAY;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_tungstenite::WebSocketStream;
@@ -274,6 +275,20 @@ async fn event_stream_closes_on_logout_and_shutdown() {
     assert_eq!((event.as_str(), &data["reason"]), ("closing", &json!("stopping")));
     assert_eq!(events.next().await, None);
     assert!(node.process.wait_for_exit());
+}
+
+/// Checks only a lower bound, which a slow machine cannot break.
+#[tokio::test]
+async fn deferred_ack_waits_for_a_round_on_an_idle_node() {
+    let node = Node::start().await;
+    let mut socket = node.connect().await;
+    node.send(1).await;
+    let message = node.receive().await;
+
+    let started_at = Instant::now();
+    let ack = json!({ "op": "ack", "receipt": message["receipt"], "defer": true });
+    assert_eq!(socket.request(ack).await.0, 204);
+    assert!(started_at.elapsed() >= DEFERRED_ACK_DELAY);
 }
 
 #[tokio::test]

@@ -1,9 +1,12 @@
-//! Tests for messages that outlast their last lease on a queue with `dead_letter_on_receive`.
+//! Tests for deferred acks, and for messages that outlast their last lease on a queue with
+//! `dead_letter_on_receive`.
 #![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::testing::{TestClock, broker_and_clock, queue_record, user};
 use crate::{Body, Broker, Durability, MessagePolicy, OutgoingMessage, QueueChange};
+use futures_util::FutureExt as _;
+use std::pin::pin;
 use std::sync::Arc;
 
 /// A queue `q` whose only message has outlasted its last lease.
@@ -89,4 +92,57 @@ async fn late_delete_succeeds_while_the_dead_letter_is_leased() {
     assert_eq!(received.unwrap().len(), 1);
     let statuses = broker.settler.delete_received(&ana, "q", vec![receipt]).await;
     assert!(matches!(statuses.unwrap()[..], [SettleStatus::Done { .. }]));
+}
+
+/// Acks a lease that is `age_ms` old, and returns whether the ack waits for a round.
+async fn is_ack_deferred(change: QueueChange, is_awaited: bool, age_ms: u64) -> bool {
+    let (broker, clock) = broker_and_clock();
+    let ana = user(&broker, "ana").await;
+    let change = QueueChange { lease_seconds: Some(30), ..change };
+    broker.objects.put_queue(&ana, "q", change).await.unwrap();
+
+    let messages = vec![OutgoingMessage::from_body(Body::Text("job".into()))];
+    broker.producer.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
+    let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
+    let received = broker.receiver.receive(&ana, Source::Queue("q"), request, || ()).await;
+    let receipt = received.unwrap().remove(0).receipt.unwrap();
+    clock.advance_ms(age_ms);
+
+    let replica = broker.deps.replication.coordinator.replica();
+    let cell = replica.cell(queue_record(&broker, "q").generation).await.unwrap();
+    let count = || cell.decide(|stream| stream.count());
+
+    // Let the round of the lease end. Unless it is deferred, the ack is then decided in its first poll.
+    tokio::task::yield_now().await;
+    let ack = Settlement { is_awaited, ..Settlement::new(receipt, Action::Ack) };
+    let mut settling = pin!(broker.settler.settle(&ana, Source::Queue("q"), vec![ack]));
+    assert!(settling.as_mut().now_or_never().is_none());
+    let is_deferred = count() == 1;
+
+    assert!(matches!(settling.await.unwrap()[..], [SettleStatus::Done { .. }]));
+    assert_eq!(count(), 0);
+    is_deferred
+}
+
+#[tokio::test]
+async fn ack_is_deferred_only_if_it_is_not_awaited_and_its_lease_has_time() {
+    assert!(is_ack_deferred(QueueChange::default(), false, 0).await);
+    assert!(!is_ack_deferred(QueueChange::default(), true, 0).await);
+    assert!(!is_ack_deferred(QueueChange::default(), false, 29_500).await);
+}
+
+#[tokio::test]
+async fn ack_is_not_deferred_if_it_could_hold_back_another_message() {
+    let ordered = QueueChange { ordering: Some(Ordering::Group), ..QueueChange::default() };
+    assert!(!is_ack_deferred(ordered, false, 0).await);
+
+    let limited = QueueChange { max_in_flight: Some(999), ..QueueChange::default() };
+    assert!(!is_ack_deferred(limited, false, 0).await);
+
+    let limited_per_group = QueueChange {
+        ordering: Some(Ordering::Fair),
+        max_in_flight_per_group: Some(1),
+        ..QueueChange::default()
+    };
+    assert!(!is_ack_deferred(limited_per_group, false, 0).await);
 }

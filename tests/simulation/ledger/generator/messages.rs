@@ -190,7 +190,7 @@ impl Generator {
         self.frame("subscribe", &place, request);
         for _ in 0..3 {
             let (op, body) = match self.rng.below(5) {
-                0 => ("ack", json!({ "receipt": "$receipt" })),
+                0 => ("ack", json!({ "receipt": "$receipt", "defer": self.chance(50) })),
                 1 => ("extend", json!({ "receipt": "$receipt", "lease_seconds": 5 })),
                 2 => ("release", self.release_item()),
                 3 => ("credit", json!({ "consumer": "$consumer", "credit": 2 })),
