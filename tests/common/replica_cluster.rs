@@ -89,17 +89,25 @@ use tertulia_security::{ClusterSecret, DataKey, Keys};
 use tertulia_store::{Row, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass};
 use tokio::sync::{Notify, watch};
 
-/// The system clock plus two offsets in milliseconds: one for all clocks, and one for the wall
-/// clock only.
+/// The system clock, with injected faults.
 #[derive(Default)]
-struct OffsetClock(AtomicU64, AtomicU64);
+struct OffsetClock {
+    offset_ms: AtomicU64,
+    /// An additional offset of the wall clock.
+    wall_offset_ms: AtomicU64,
+    /// Whether the next read of the wall clock panics.
+    panics_once: AtomicBool,
+}
 
 impl Clock for OffsetClock {
     fn wall_ms(&self) -> u64 {
-        SystemClock.wall_ms() + self.0.load(Ordering::SeqCst) + self.1.load(Ordering::SeqCst)
+        assert!(!self.panics_once.swap(false, Ordering::SeqCst), "this panic is expected");
+        SystemClock.wall_ms()
+            + self.offset_ms.load(Ordering::SeqCst)
+            + self.wall_offset_ms.load(Ordering::SeqCst)
     }
     fn boottime_ms(&self) -> u64 {
-        SystemClock.boottime_ms() + self.0.load(Ordering::SeqCst)
+        SystemClock.boottime_ms() + self.offset_ms.load(Ordering::SeqCst)
     }
     fn kernel_boot_id(&self) -> u64 {
         SystemClock.kernel_boot_id()
@@ -729,7 +737,7 @@ impl ReplicaCluster {
     /// Advances the clocks of all nodes together.
     pub fn advance_time(&self, time: Duration) {
         let ms = u64::try_from(time.as_millis()).unwrap();
-        self.0.offset_clock.0.fetch_add(ms, Ordering::SeqCst);
+        self.0.offset_clock.offset_ms.fetch_add(ms, Ordering::SeqCst);
     }
 
     /// Returns the cluster clock of a node's coordinator.
@@ -739,7 +747,13 @@ impl ReplicaCluster {
 
     /// Steps the wall clocks of all nodes forward.
     pub fn step_wall_clocks(&self, step: Duration) {
-        self.0.offset_clock.1.fetch_add(u64::try_from(step.as_millis()).unwrap(), Ordering::SeqCst);
+        let ms = u64::try_from(step.as_millis()).unwrap();
+        self.0.offset_clock.wall_offset_ms.fetch_add(ms, Ordering::SeqCst);
+    }
+
+    /// Makes the next read of a wall clock panic.
+    pub fn panic_in_next_clock_read(&self) {
+        self.0.offset_clock.panics_once.store(true, Ordering::SeqCst);
     }
 
     /// Repairs a node's replica from another node.
@@ -1128,6 +1142,7 @@ impl ReplicaCluster {
             wait_for_all,
         ))
         .await
+        .outcomes
         .remove(0)
     }
 
@@ -1139,6 +1154,7 @@ impl ReplicaCluster {
         let stream = self.forwarded_stream_ref(node);
         self.run_and_wait_idle(operations.sends.send(&stream, &sender, vec![message], false))
             .await
+            .outcomes
             .remove(0)
     }
 
@@ -1155,7 +1171,7 @@ impl ReplicaCluster {
             Sender { id: UserId([user; 16]), name: format!("user-{user}").as_str().into() };
         let operations = &self.0.members[0].operations;
         let stream = self.forwarded_stream_ref(0);
-        operations.sends.send(&stream, &sender, vec![message], false).await.remove(0)
+        operations.sends.send(&stream, &sender, vec![message], false).await.outcomes.remove(0)
     }
 
     /// Sends a batch, and returns the outcome of each message.
@@ -1167,7 +1183,9 @@ impl ReplicaCluster {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
         let stream = stream.with_new_deadline();
-        self.run_and_wait_idle(operations.sends.send(&stream, &sender, messages, false)).await
+        self.run_and_wait_idle(operations.sends.send(&stream, &sender, messages, false))
+            .await
+            .outcomes
     }
 
     pub async fn send_batch_at(&self, node: usize, messages: Vec<NewMessage>) {
@@ -1623,6 +1641,7 @@ impl ReplicaCluster {
         let messages = vec![NewMessage::new(content(text))];
         self.run_and_wait_idle(operations.sends.send(&stream, &sender, messages, false))
             .await
+            .outcomes
             .remove(0)
     }
 

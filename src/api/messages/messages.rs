@@ -57,9 +57,9 @@ impl MessageRoutes {
         let broker = &auth.app.broker;
         let caller = &auth.caller;
         let key = key.as_deref();
-        let dispatcher = broker.producer.forwards_send_to(&queue, &messages, key);
         let results = broker.producer.send(caller, &queue, messages, durability, key).await?;
 
+        let dispatcher = results.first().and_then(|it| it.forwarded_to);
         let response = send_response(results, "queue", &queue)?;
         Ok(JsonResponse::created(response)
             .encoder(json::encode)
@@ -235,7 +235,7 @@ mod tests {
     use tertulia_broker::error::BrokerError;
 
     fn result(status: SendStatus) -> broker::SendResult {
-        broker::SendResult { status }
+        broker::SendResult { status, forwarded_to: None }
     }
 
     fn failed() -> broker::SendResult {

@@ -76,12 +76,12 @@ impl TopicMessageRoutes {
         let caller = &auth.caller;
         let require_route = require_route.get();
         let key = key.as_deref();
-        let dispatcher = broker.producer.forwards_publish_to(&topic, &messages, key);
         let results = broker
             .producer
             .publish(caller, &topic, messages, durability, require_route, key)
             .await?;
 
+        let dispatcher = results.first().and_then(|it| it.result.forwarded_to);
         let response = publish_response(results, &topic)?;
         Ok(JsonResponse::created(response)
             .encoder(json::encode)

@@ -1,7 +1,6 @@
 //! Sends messages: checks permissions and limits against the catalog, then stores the batch in one
 //! operation.
 
-mod forwarding;
 pub mod publish;
 
 use super::counters::Counters;
@@ -15,7 +14,7 @@ use crate::{Address, BrokerDeps, BrokerError, BrokerResult, Caller, FieldViolati
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use tertulia_base::env::run_cpu_bound;
-use tertulia_base::ids::UserId;
+use tertulia_base::ids::{NodeId, UserId};
 use tertulia_base::inline::InlineBytes;
 use tertulia_base::names::TopicName;
 use tertulia_base::{boxed, limits};
@@ -25,7 +24,9 @@ use tertulia_protocol::message::envelope::{Body, Content};
 use tertulia_protocol::op;
 use tertulia_protocol::record::{DeletionState, Permission, Queue, Record, Topic};
 use tertulia_protocol::settings::{DedupScope, TopicConfig};
-use tertulia_replication::operations::send::{Dedup, NewMessage, Sender, Sends, StoreOutcome};
+use tertulia_replication::operations::send::{
+    Dedup, NewMessage, Sender, Sends, Sent, StoreOutcome,
+};
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_security::encryption::conceal_dedup_key;
 
@@ -86,6 +87,8 @@ pub enum Durability {
 #[derive(Clone, Debug)]
 pub struct SendResult {
     pub status: SendStatus,
+    /// The node to which the request was forwarded, if it was. A client can save a hop by going there.
+    pub forwarded_to: Option<NodeId>,
 }
 
 /// The outcome of sending one message.
@@ -216,8 +219,8 @@ impl Producer {
         let (accepted, validations) = self.prepare_batch(caller, &target, messages, key)?;
 
         self.usage.charge_owner(target.owner, &accepted).await?;
-        let outcomes = self.replicate(caller, &target, accepted, durability).await;
-        let results = self.build_send_results(&target, outcomes, validations, key).await;
+        let sent = self.replicate(caller, &target, accepted, durability).await;
+        let results = self.build_send_results(&target, sent, validations, key).await;
 
         let count =
             results.iter().filter(|r| matches!(r.status, SendStatus::Stored { .. })).count();
@@ -237,12 +240,12 @@ impl Producer {
         let (accepted, validations) = self.prepare_batch(caller, target, vec![message], key)?;
 
         self.usage.charge_owner(target.owner, &accepted).await?;
-        let outcomes = self.replicate(caller, target, accepted, Durability::Quorum).await;
+        let sent = self.replicate(caller, target, accepted, Durability::Quorum).await;
         if let Some(topic) = record.topic() {
-            self.links.forward_published_messages(record, topic, &outcomes, None).await;
+            self.links.forward_published_messages(record, topic, &sent.outcomes, None).await;
         }
 
-        let mut results = self.build_send_results(target, outcomes, validations, key).await;
+        let mut results = self.build_send_results(target, sent, validations, key).await;
         results.pop().map(|it| it.status).ok_or(BrokerError::Internal)
     }
 
@@ -334,17 +337,18 @@ impl Producer {
         }
     }
 
-    /// Writes the accepted messages to the target's replicas. Returns one outcome per message.
+    /// Writes the accepted messages to the target's replicas.
     async fn replicate(
         &self,
         caller: &Caller,
         target: &SendTarget,
         accepted: Vec<NewMessage>,
         durability: Durability,
-    ) -> Vec<StoreOutcome> {
+    ) -> Sent {
         if accepted.is_empty() {
-            return Vec::new();
+            return Sent::default();
         }
+
         let sender = Sender { id: caller.user, name: caller.name.as_str().into() };
         let wait_for_all = durability == Durability::All;
         self.sends.send(&target.stream, &sender, accepted, wait_for_all).await
@@ -354,7 +358,7 @@ impl Producer {
     async fn build_send_results(
         &self,
         target: &SendTarget,
-        outcomes: Vec<StoreOutcome>,
+        Sent { outcomes, forwarded_to }: Sent,
         validations: Vec<Validation>,
         key: Option<&str>,
     ) -> Vec<SendResult> {
@@ -371,8 +375,8 @@ impl Producer {
                 send_status(target, outcomes.next(), dedup_id, key, &translate)
             }
         };
-        let results: Vec<SendResult> =
-            validations.into_iter().map(to_status).map(|status| SendResult { status }).collect();
+        let statuses = validations.into_iter().map(to_status);
+        let results: Vec<_> = statuses.map(|status| SendResult { status, forwarded_to }).collect();
 
         count_send(&self.counters, &results);
         results

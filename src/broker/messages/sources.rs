@@ -219,8 +219,7 @@ impl Sources {
     /// reveal the result only if the receive succeeds.
     pub fn forwards_receive_to(&self, source: Source<'_>) -> Option<NodeId> {
         let (kind, name) = source.object();
-        let record = self.ctx.catalog.live(&RecordKey::new(kind, name))?;
-        self.lookup.forwards_to(&record, true)
+        self.lookup.remote_dispatcher(kind, name)
     }
 
     /// Resolves a source and checks that the caller has `permission` on it. A creator who lost the

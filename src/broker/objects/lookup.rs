@@ -11,7 +11,7 @@ use std::slice::from_ref;
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_protocol::op;
-use tertulia_protocol::record::{Permission, Record, RecordKey, RecordState, Topic, Value};
+use tertulia_protocol::record::{Kind, Permission, Record, RecordKey, RecordState, Topic, Value};
 use tertulia_replication::quorum::coordinator::{Coordinator, StreamRef};
 
 /// Finds queues, topics, subscriptions and their streams. It changes nothing.
@@ -156,12 +156,14 @@ impl Lookup {
             .or_else(|| self.ctx.catalog.subscription_by_generation(generation))
     }
 
-    /// Returns the node to which this one would forward an operation on a live queue or topic.
-    pub(crate) fn forwards_to(&self, record: &Record, needs_dispatcher: bool) -> Option<NodeId> {
+    /// Returns the dispatcher of a live queue or topic, unless it is this node.
+    pub(crate) fn remote_dispatcher(&self, kind: Kind, name: &str) -> Option<NodeId> {
         if self.coordinator.layouts().is_single_node() {
             return None;
         }
-        self.coordinator.forwards_to(&self.live_stream(record)?, needs_dispatcher)
+
+        let record = self.ctx.catalog.live(&RecordKey::new(kind, name))?;
+        self.coordinator.remote_dispatcher(&self.live_stream(&record)?)
     }
 
     /// Returns whether this node is the dispatcher of a live queue or topic.

@@ -384,11 +384,10 @@ impl Schedules {
         self.usage.charge_owner(parent.target.owner, &messages).await?;
         let sender = Sender { id: schedule.sender, name: schedule.sender_name.as_str().into() };
         let all_replicas = false;
-        let outcomes =
-            self.sends.send(&parent.target.stream, &sender, messages, all_replicas).await;
+        let sent = self.sends.send(&parent.target.stream, &sender, messages, all_replicas).await;
         self.links.forward_in_background(parent.record.generation);
 
-        match outcomes.first() {
+        match sent.outcomes.first() {
             Some(&StoreOutcome::Done { is_duplicate, .. }) => Ok(Attempt::Stored { is_duplicate }),
             Some(&StoreOutcome::NotStored(error)) => {
                 Err(self.errors.translate_error(&parent.target.address, error).await)

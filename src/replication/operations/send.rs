@@ -42,7 +42,7 @@ use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::env::run_cpu_bound;
-use tertulia_base::ids::{SubscriptionId, UserId};
+use tertulia_base::ids::{NodeId, SubscriptionId, UserId};
 use tertulia_base::limits::FAN_OUT_ROWS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::shares::HolderLocks;
@@ -76,6 +76,15 @@ pub(crate) struct SendParams<'a> {
     pub(crate) sender: &'a Sender,
     /// Whether to wait for the replicas beyond the majority.
     pub(crate) all_replicas: bool,
+}
+
+/// What became of a send.
+#[derive(Clone, Debug, Default)]
+pub struct Sent {
+    /// One outcome per message, in order.
+    pub outcomes: Vec<StoreOutcome>,
+    /// The node to which the send was first forwarded, if it was.
+    pub forwarded_to: Option<NodeId>,
 }
 
 /// The messages of one or more sends, which are committed together.
@@ -112,9 +121,9 @@ impl Sends {
         })
     }
 
-    /// Stores messages and returns one outcome per message, in order. A message is
-    /// [`StoreOutcome::Done`] once it is durable on a majority. With `all_replicas`, also waits up to
-    /// 5 s for the remaining replicas, but never fails once a majority has the message.
+    /// Stores messages. A message is [`StoreOutcome::Done`] once it is durable on a majority. With
+    /// `all_replicas`, also waits up to 5 s for the remaining replicas, but never fails once a
+    /// majority has the message.
     #[boxed]
     pub async fn send(
         self: &Arc<Self>,
@@ -122,8 +131,9 @@ impl Sends {
         sender: &Sender,
         messages: Vec<NewMessage>,
         all_replicas: bool,
-    ) -> Vec<StoreOutcome> {
+    ) -> Sent {
         let params = SendParams { stream, sender, all_replicas };
+
         // A retry needs a copy of the messages. Replicas are replaced only at the end of a joint
         // phase, so other sends can do without.
         if self.ctx.coordinator.is_layout_changing(stream) {
@@ -133,28 +143,29 @@ impl Sends {
     }
 
     /// Runs a send on this node or forwards it.
-    async fn route(
-        self: &Arc<Self>,
-        params: SendParams<'_>,
-        messages: Vec<NewMessage>,
-    ) -> Vec<StoreOutcome> {
+    async fn route(self: &Arc<Self>, params: SendParams<'_>, messages: Vec<NewMessage>) -> Sent {
+        let coordinator = &self.ctx.coordinator;
         let stream = params.stream;
-        self.ctx.coordinator.preload(stream).await;
+        coordinator.preload(stream).await;
+
         let needs_space = |it: &NewMessage| it.ingress().policy().disk == AtLimit::Reject;
-        if messages.iter().any(needs_space) && !self.ctx.coordinator.has_space_for(stream) {
-            return messages
-                .iter()
-                .map(|_| StoreOutcome::NotStored(ReplicaError::DiskFull))
-                .collect();
+        if messages.iter().any(needs_space) && !coordinator.has_space_for(stream) {
+            let outcomes = vec![StoreOutcome::NotStored(ReplicaError::DiskFull); messages.len()];
+            return Sent { outcomes, forwarded_to: None };
         }
-        let route = match messages.iter().any(NewMessage::needs_dispatcher) {
-            true => self.ctx.coordinator.route_to_dispatcher(stream),
-            false => self.ctx.coordinator.route_to_replica(stream),
+
+        let route = if messages.iter().any(NewMessage::needs_dispatcher) {
+            coordinator.route_to_dispatcher(stream)
+        } else {
+            coordinator.route_to_replica(stream)
         };
-        let Route::Remote(nodes) = route else {
-            return self.admit(params, messages).await;
+
+        let forwarded_to = route.first_node();
+        let outcomes = match route {
+            Route::Local => self.admit(params, messages).await,
+            Route::Remote(nodes) => Box::pin(self.forward_send(nodes, params, messages)).await,
         };
-        Box::pin(self.forward_send(nodes, params, messages)).await
+        Sent { outcomes, forwarded_to }
     }
 
     /// Runs a send on this replica, alone or in a batch with others.

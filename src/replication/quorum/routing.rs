@@ -23,6 +23,16 @@ pub(crate) enum Route {
     Remote(Vec<NodeId>),
 }
 
+impl Route {
+    /// Returns the other node that is tried first, if there is one.
+    pub(crate) fn first_node(&self) -> Option<NodeId> {
+        match self {
+            Self::Local => None,
+            Self::Remote(nodes) => nodes.first().copied(),
+        }
+    }
+}
+
 /// How well a node can run the operations of a stream, from best to worst
 /// (UnhealthyNodesAreAvoided).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -155,18 +165,9 @@ impl Coordinator {
         matches!(self.route_to_dispatcher(stream), Route::Local)
     }
 
-    /// Returns the node to which this one would first forward an operation, if any.
-    pub fn forwards_to(&self, stream: &StreamRef, needs_dispatcher: bool) -> Option<NodeId> {
-        let route = if needs_dispatcher {
-            self.route_to_dispatcher(stream)
-        } else {
-            self.route_to_replica(stream)
-        };
-
-        match route {
-            Route::Local => None,
-            Route::Remote(nodes) => nodes.first().copied(),
-        }
+    /// Returns the dispatcher of a stream, unless it is this node.
+    pub fn remote_dispatcher(&self, stream: &StreamRef) -> Option<NodeId> {
+        self.route_to_dispatcher(stream).first_node()
     }
 
     /// Returns the replicas sorted by their availability, then by whether they have disk space,

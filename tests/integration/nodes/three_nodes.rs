@@ -75,6 +75,7 @@ impl Cluster {
             .sends
             .send(&self.stream(node), &sender, message, wait_for_all)
             .await
+            .outcomes
             .remove(0)
     }
 

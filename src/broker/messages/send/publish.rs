@@ -45,12 +45,12 @@ impl Producer {
         accepted.iter_mut().for_each(|message| message.requires_route = require_route);
         self.usage.charge_owner(target.owner, &accepted).await?;
 
-        let outcomes = self.replicate(caller, &target, accepted, durability).await;
+        let sent = self.replicate(caller, &target, accepted, durability).await;
         let pace_until = Some(target.stream.deadline);
-        self.links.forward_published_messages(&record, value, &outcomes, pace_until).await;
+        self.links.forward_published_messages(&record, value, &sent.outcomes, pace_until).await;
 
-        let matched = match_counts(&validations, &outcomes);
-        let mut results = self.build_send_results(&target, outcomes, validations, key).await;
+        let matched = match_counts(&validations, &sent.outcomes);
+        let mut results = self.build_send_results(&target, sent, validations, key).await;
         // The replicas store nothing for an unroutable message, not even its deduplication key, so
         // it is reported as failed.
         for (result, _) in results.iter_mut().zip(&matched).filter(|(_, count)| **count == 0) {

@@ -255,7 +255,7 @@ impl Mover {
 
         let needs_reader = copy.only_subscription.is_some();
         let all_replicas = false;
-        match self.sends.send(&target, &sender, vec![copy], all_replicas).await.pop() {
+        match self.sends.send(&target, &sender, vec![copy], all_replicas).await.outcomes.pop() {
             Some(StoreOutcome::Done { matched: 0, .. }) if needs_reader => {
                 return MoveOutcome::Rejected(ReplicaError::NoReader);
             }

@@ -1,6 +1,6 @@
 //! Sends that another node runs, and what their outcomes mean if they took several attempts.
 
-use super::{NewMessage, SendParams, Sends, StoreOutcome};
+use super::{NewMessage, SendParams, Sends, Sent, StoreOutcome};
 use crate::operations::forward::calls::Call;
 use crate::operations::forward::policy::Failure;
 use crate::operations::forward::{Forwarded, Operation, calls};
@@ -17,7 +17,7 @@ impl Sends {
         self: &Arc<Self>,
         params: SendParams<'_>,
         messages: Vec<NewMessage>,
-    ) -> Vec<StoreOutcome> {
+    ) -> Sent {
         let may_retry = |outcome: &StoreOutcome| match outcome {
             StoreOutcome::NotStored(error) => may_be_layout_error(*error),
             _ => false,
@@ -26,12 +26,12 @@ impl Sends {
         let mut retry = self.ctx.coordinator.layout_retry();
         let mut stream = params.stream.clone();
         loop {
-            let outcomes =
-                self.route(SendParams { stream: &stream, ..params }, messages.clone()).await;
-            if outcomes.is_empty() || !outcomes.iter().all(may_retry) {
-                return outcomes;
+            let sent = self.route(SendParams { stream: &stream, ..params }, messages.clone()).await;
+            if sent.outcomes.is_empty() || !sent.outcomes.iter().all(may_retry) {
+                return sent;
             }
-            let Some(next) = retry.next_route(&stream).await else { return outcomes };
+
+            let Some(next) = retry.next_route(&stream).await else { return sent };
             stream = next;
         }
     }

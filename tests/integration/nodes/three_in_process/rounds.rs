@@ -47,6 +47,21 @@ async fn replica_commits_what_it_accepts_of_a_round_once_and_nothing_else() {
     assert_eq!((messages_on_disk(&cluster, 1), commit_number(&cluster, 1)), (2, before + 1));
 }
 
+#[tokio::test]
+async fn panic_in_one_request_leaves_the_rest_of_its_round_to_be_stored() {
+    let cluster = ReplicaCluster::start().await;
+    assert_eq!(cluster.count(1).await, 0);
+    let header = cluster.components(1).stream.header();
+    let items = vec![store_item(header, 1, 0), store_item(header, 2, 0)];
+
+    cluster.panic_in_next_clock_read();
+    let votes = cluster.send_round(1, &Round { items }).await;
+
+    let stored = RoundVote::Cast(Response::Stored(vec![StoreVote::Stored]));
+    assert_eq!(votes, [RoundVote::Unknown, stored]);
+    assert_eq!(messages_on_disk(&cluster, 1), 1);
+}
+
 /// Covers G7.
 #[tokio::test]
 async fn request_for_a_stream_that_is_not_loaded_is_postponed_without_effect() {
@@ -100,7 +115,7 @@ async fn forwarded_sends_share_calls_and_keep_their_outcomes() {
         let sender = Sender { id: UserId([user; 16]), name: format!("{text}").as_str().into() };
         let message = NewMessage::new(content(&format!("{text}")));
         let message = NewMessage { dedup: dedup_key(user, "key"), ..message };
-        operations.sends.send(&stream, &sender, vec![message], false).await.remove(0)
+        operations.sends.send(&stream, &sender, vec![message], false).await.outcomes.remove(0)
     };
     let is_new = |it: &StoreOutcome| matches!(it, StoreOutcome::Done { is_duplicate: false, .. });
     assert!(is_new(&send((0, 0)).await));
