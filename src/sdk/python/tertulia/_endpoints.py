@@ -50,9 +50,12 @@ class Endpoints:
         self.current = next(untried, in_turn[0])
 
     def leave_silent(self, silent: str, responsive: str) -> None:
+        # While requests go to a dispatcher, the current endpoint may have gone silent unnoticed.
+        is_in_use = self.current == silent or self.dispatchers.is_identified(silent)
         self._stop_preferring(silent)
         self._silent_until[silent] = time.monotonic() + SILENT_SECONDS
-        if self.current == silent:
+
+        if is_in_use:
             self.current = responsive
             self.record_success(responsive)
 

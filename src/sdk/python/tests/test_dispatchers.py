@@ -192,10 +192,13 @@ def test_failover_from_the_dispatcher_tries_each_endpoint_once(cluster):
     assert cluster.send() == "bac"
 
 
-def test_silent_dispatcher_is_left(cluster):
+def test_silent_dispatcher_is_left_for_the_node_that_has_responded(cluster, caplog):
+    caplog.set_level(logging.INFO, "tertulia")
     cluster.send(MANY)
+
     cluster.transport.endpoints.leave_silent("c", "b")
-    assert cluster.send(MANY) == "a" * MANY
+    assert cluster.send(MANY) == "b" * MANY
+    assert caplog.messages == ["switched from c to b"]
 
 
 def test_stopping_dispatcher_is_left_and_not_chosen_again(cluster):

@@ -61,9 +61,11 @@ export class Endpoints {
   }
 
   leaveSilent(silent: string, responsive: string): void {
+    // While requests go to a dispatcher, the current endpoint may have gone silent unnoticed.
+    const isInUse = this.#current === silent || this.dispatchers.isIdentified(silent);
     this.#stopPreferring(silent);
     this.#silentUntil.set(silent, now() + SILENT_MS);
-    if (this.#current !== silent) return;
+    if (!isInUse) return;
 
     this.#current = responsive;
     this.recordSuccess(responsive);

@@ -173,11 +173,11 @@ test("a failover from the dispatcher tries each endpoint once", async (t) => {
   assert.equal(await cluster.send(), "bac");
 });
 
-test("a silent dispatcher is left", async (t) => {
+test("a silent dispatcher is left for the node that has responded", async (t) => {
   const cluster = new Cluster(t);
   await cluster.send(MANY);
   cluster.transport.endpoints.leaveSilent("c", "b");
-  assert.equal(await cluster.send(MANY), "a".repeat(MANY));
+  assert.equal(await cluster.send(MANY), "b".repeat(MANY));
 });
 
 test("a stopping dispatcher is left and not chosen again", async (t) => {
