@@ -71,6 +71,12 @@ class Dispatchers:
         if node:
             self._endpoints[node] = url
 
+    def check_identity(self, url: str, dispatcher: str) -> None:
+        """A node never names itself, so an endpoint that names this dispatcher is another node."""
+        # Its next probe stays an hour after the last, because a load balancer would mislead again.
+        if self._endpoints.get(dispatcher) == url:
+            del self._endpoints[dispatcher]
+
     def is_identified(self, url: str) -> bool:
         return url in self._endpoints.values()
 

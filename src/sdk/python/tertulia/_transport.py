@@ -172,6 +172,7 @@ class Transport:
             dispatchers.avoid(endpoint)
 
         if dispatcher := headers.get("X-Dispatcher"):
+            dispatchers.check_identity(endpoint, dispatcher)
             dispatchers.record_forward(path, dispatcher)
             if not self._identifying and (url := dispatchers.next_probe(dispatcher)):
                 spawn(self._identifying, self._identify(url))

@@ -37,6 +37,8 @@ class Cluster:
         self.ids = {url: url.upper() for url in "abc"}
         self.down = set()
         self.stopping = set()
+        # Load balancers, whose requests reach another node than their probe did.
+        self.balancers = set()
         self.is_probe_hanging = False
         self.attempts = []
         self.probes = []
@@ -70,7 +72,7 @@ class Cluster:
             raise NetworkError("refused")
 
         headers = {"X-Node-Stopping": "true"} if node in self.stopping else {}
-        if self.views[node] not in (None, self.ids.get(node)):
+        if node in self.balancers or self.views[node] not in (None, self.ids.get(node)):
             headers["X-Dispatcher"] = self.views[node]
         return HttpResponse(201, headers, json.dumps({"results": []}).encode())
 
@@ -148,6 +150,24 @@ def test_replaced_node_is_found_eventually(cluster):
     cluster.ids["b"] = "Z"
     cluster.clock.seconds += IDENTITY_SECONDS
     assert cluster.send(MANY).endswith("b")
+
+
+def test_endpoint_that_now_reaches_another_node_is_left(cluster):
+    cluster.send(MANY)
+    cluster.ids.update(b="C", c="B")
+    assert cluster.send(2) == "ca"
+
+    cluster.clock.seconds += IDENTITY_SECONDS
+    assert cluster.send(MANY).endswith("b")
+
+
+def test_load_balancer_is_left_and_not_probed_again(cluster):
+    cluster.balancers.add("b")
+    cluster.ids.update(b="C", c="B")
+    assert cluster.send(MANY).count("b") == 1
+
+    cluster.clock.seconds += AVOID_SECONDS
+    assert (cluster.send(MANY), cluster.probes) == ("a" * MANY, ["a", "b", "c"])
 
 
 def test_hanging_probe_delays_no_request_and_is_the_only_one(cluster):

@@ -70,6 +70,12 @@ export class Dispatchers {
     if (node) this.#endpoints.set(node, url);
   }
 
+  /** A node never names itself, so an endpoint that names this dispatcher is another node. */
+  checkIdentity(url: string, dispatcher: string): void {
+    // Its next probe stays an hour after the last, because a load balancer would mislead again.
+    if (this.#endpoints.get(dispatcher) === url) this.#endpoints.delete(dispatcher);
+  }
+
   isIdentified(url: string): boolean {
     return [...this.#endpoints.values()].includes(url);
   }

@@ -145,6 +145,7 @@ export class Transport {
     if (headers.isNodeStopping) dispatchers.avoid(endpoint);
     if (!headers.dispatcher) return;
 
+    dispatchers.checkIdentity(endpoint, headers.dispatcher);
     dispatchers.recordForward(path, headers.dispatcher);
     const url = !this.#identifying && dispatchers.nextProbe(headers.dispatcher);
     if (url) void this.#identify(url);

@@ -22,6 +22,8 @@ class Cluster {
   ids = { a: "A", b: "B", c: "C" };
   down = new Set();
   stopping = new Set();
+  /** Load balancers, whose requests reach another node than their probe did. */
+  balancers = new Set();
   isProbeHanging = false;
   attempts = "";
   probes = "";
@@ -54,7 +56,8 @@ class Cluster {
 
     const headers = this.stopping.has(node) ? { "x-node-stopping": "true" } : {};
     const dispatcher = this.views[node];
-    if (dispatcher && dispatcher !== this.ids[node]) headers["x-dispatcher"] = dispatcher;
+    const isForwarded = this.balancers.has(node) || dispatcher !== this.ids[node];
+    if (dispatcher && isForwarded) headers["x-dispatcher"] = dispatcher;
     return new Response("{}", { status: 201, headers });
   }
 
@@ -122,6 +125,26 @@ test("a replaced node is found eventually", async (t) => {
   cluster.ids.b = "Z";
   cluster.now += IDENTITY_MS;
   assert.match(await cluster.send(MANY), /b$/);
+});
+
+test("an endpoint that now reaches another node is left", async (t) => {
+  const cluster = new Cluster(t);
+  await cluster.send(MANY);
+  cluster.ids = { a: "A", b: "C", c: "B" };
+  assert.equal(await cluster.send(2), "ca");
+
+  cluster.now += IDENTITY_MS;
+  assert.match(await cluster.send(MANY), /b$/);
+});
+
+test("a load balancer is left and not probed again", async (t) => {
+  const cluster = new Cluster(t);
+  cluster.balancers.add("b");
+  cluster.ids = { a: "A", b: "C", c: "B" };
+  assert.match(await cluster.send(MANY), /^a+ba+$/);
+
+  cluster.now += AVOID_MS;
+  assert.deepEqual([await cluster.send(MANY), cluster.probes], ["a".repeat(MANY), "abc"]);
 });
 
 test("a hanging probe delays no request, is the only one, and ends with the client", async (t) => {
