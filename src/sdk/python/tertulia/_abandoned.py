@@ -79,7 +79,7 @@ def _run(jobs: list[AbandonedJob], transport: Transport) -> None:
 
 async def _keep_all(jobs: list[AbandonedJob], original: Transport) -> None:
     transport = Transport(replace(original.config, token=original.credentials.token))
-    transport.endpoints.current = original.endpoints.current
+    transport.endpoints.current = original.endpoints.choose(f"{jobs[0].path}/leases")
     transport.is_connected = True
 
     try:
@@ -107,7 +107,7 @@ class _Keeper:
         for source, path in enumerate(self._paths):
             jobs = [job for job in self._jobs if job.path == path]
             limit = max((job.deadline - time.monotonic() for job in jobs), default=0)
-            self._watchdog.tell("source", source, path, limit, math.inf, None, False)
+            self._watchdog.add_source(source, path, limit, math.inf, None, False)
 
             for job in jobs:
                 lease = (job.receipt, job.uuid, job.lease_seconds * 2 / 3)

@@ -146,7 +146,7 @@ class Receiver:
         watchdog = self._worker.watchdog
         options = self.consumer.options
         terms = (options.max_processing, options.kill_after, options.liveness_file)
-        watchdog.tell("source", id(self), self.path, *terms)
+        watchdog.add_source(id(self), self.path, *terms)
         remaining = self._lease_seconds * 2 / 3
         held = [lease for lease in self.leases.values() if not lease.is_returned]
         if leases := [(lease.receipt, lease.message.uuid, remaining) for lease in held]:

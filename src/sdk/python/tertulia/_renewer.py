@@ -81,6 +81,8 @@ class Source:
         self.liveness_file = liveness_file
         # False for the leases of handlers that have outlived their consumer.
         self.fail_on_expiry = fail_on_expiry
+        # The index of the endpoint for the next request.
+        self.endpoint = 0
         # A cautious guess, until the first message arrives.
         self.lease_seconds = 2
         self.is_given_up = False
@@ -113,12 +115,14 @@ class Renewer:
     def on_identify(self, headers: dict[str, str]) -> None:
         self._worker_headers = headers
 
-    def on_use(self, endpoint: int, token: str) -> None:
-        self._current = endpoint
+    def on_token(self, token: str) -> None:
         self._token = token
 
     def on_source(self, source: int, *terms: Any) -> None:
         self._sources[source] = Source(*terms)
+
+    def on_route(self, source: int, endpoint: int) -> None:
+        self._sources[source].endpoint = endpoint
 
     def on_end(self, source: int) -> None:
         ended = self._sources.pop(source)
@@ -323,7 +327,7 @@ class Renewer:
 
         A heartbeat has no callback, and moves on only if the node itself has failed.
         """
-        index = self._current
+        index = source.endpoint
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
         headers |= self._worker_headers
         if key:
@@ -341,8 +345,8 @@ class Renewer:
         def finish(status: int, response: dict[str, Any]) -> None:
             self._requests -= 1
             is_served = on_response(response) if on_response else 0 < status < 500
-            if not is_served and self._current == index:
-                self._current = (index + 1) % len(self._endpoints)
+            if not is_served and source.endpoint == index:
+                source.endpoint = (index + 1) % len(self._endpoints)
             if status == 401:
                 self._emit("unauthorized")
                 if self._token_file:

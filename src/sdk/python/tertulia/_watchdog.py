@@ -40,7 +40,11 @@ class Watchdog:
         self._on_event = on_event
         self._channel: socket.socket | None = None
         self._commands: list[tuple[object, ...]] = []
-        self._in_use: tuple[int, str] | None = None
+        # The path of each source's polls.
+        self._poll_paths: dict[int, str] = {}
+        # What the child was last told: the endpoint of each source, and the token.
+        self._routes: dict[int, str] = {}
+        self._token: str | None = None
         self._has_responded = False
         self._flushed_at = time.monotonic()
         self._blocked_seconds = 0.0
@@ -58,6 +62,15 @@ class Watchdog:
 
     def tell(self, *command: object) -> None:
         self._commands.append(command)
+
+    def add_source(self, source: int, path: str, *terms: object) -> None:
+        self._poll_paths[source] = f"{path}/leases"
+        self.tell("source", source, path, *terms)
+
+    def remove_source(self, source: int) -> None:
+        del self._poll_paths[source]
+        self._routes.pop(source, None)
+        self.tell("end", source)
 
     async def stop_extending(self, receipt: str) -> None:
         """Returns once no extension of this lease is in flight, and none will follow."""
@@ -78,17 +91,15 @@ class Watchdog:
 
     def flush(self) -> None:
         """Writes the commands before returning, because a handler may block the loop next."""
+        self._tell_changes()
+
         elapsed = time.monotonic() - self._flushed_at
         self._flushed_at += elapsed
         if elapsed > STALL_SECONDS:
             self._blocked_seconds += elapsed
             self.is_current = False
             self.tell("sync")
-        endpoints = self._transport.endpoints
-        in_use = (endpoints.urls.index(endpoints.current), self._transport.credentials.token)
-        if in_use != self._in_use:
-            self._in_use = in_use
-            self._commands.insert(0, ("use", *in_use))
+
         line = json.dumps([*self._commands, ("drop", self.dropped)]).encode() + b"\n"
         self._commands.clear()
         self.dropped.clear()
@@ -100,6 +111,18 @@ class Watchdog:
                 with contextlib.suppress(OSError):
                     channel.shutdown(socket.SHUT_RDWR)  # Makes `_serve` return.
             channel.setblocking(False)
+
+    def _tell_changes(self) -> None:
+        """Has the child follow each source's polls, which show that their endpoint works."""
+        endpoints = self._transport.endpoints
+        for source, path in self._poll_paths.items():
+            if (url := endpoints.choose(path)) != self._routes.get(source):
+                self._routes[source] = url
+                self.tell("route", source, endpoints.urls.index(url))
+
+        if (token := self._transport.credentials.token) != self._token:
+            self._token = token
+            self.tell("token", token)
 
     async def _supervise(self) -> None:
         for restarts in itertools.count():
@@ -156,7 +179,8 @@ class Watchdog:
         config = self._transport.config
         self._has_responded = True
         self._channel = channel
-        self._in_use = None
+        self._routes.clear()
+        self._token = None
         self._commands = [
             ("connect", self._transport.endpoints.urls, config.ca, config.token_file),
             ("identify", self._transport.worker_headers),

@@ -53,7 +53,7 @@ class Worker:
         self._consumers.remove(consumer)
         exit_if_blocked(None)
         for receiver in consumer.receivers:
-            self.watchdog.tell("end", id(receiver))
+            self.watchdog.remove_source(id(receiver))
             receiver.leases.clear()
         self.isolate()
         if not self._consumers:

@@ -3,12 +3,15 @@
 import asyncio
 import json
 import logging
+import math
+import queue
 import ssl
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from tertulia import _dispatchers, _endpoints
+from tertulia import _abandoned, _dispatchers, _endpoints, _renewer, _watchdog
 from tertulia._config import Config
 from tertulia._dispatchers import (
     AVOID_SECONDS,
@@ -19,6 +22,7 @@ from tertulia._dispatchers import (
     Dispatchers,
 )
 from tertulia._http import HttpResponse, NetworkError
+from tertulia._receiver import Receiver
 from tertulia._transport import Request, Transport
 
 SENDS = "/v1/queues/orders/messages"
@@ -88,6 +92,39 @@ class Cluster:
         self.views = dict.fromkeys("abc", node)
 
 
+class Worker:
+    """Consumes the queues "orders" and "mail", and has a real watchdog, on a thread."""
+
+    def __init__(self, cluster):
+        self.transport = cluster.transport
+        self.extensions = queue.SimpleQueue()
+
+    async def start(self):
+        options = SimpleNamespace(max_processing=math.inf, kill_after=math.inf, liveness_file=None)
+        consumer = SimpleNamespace(worker=self, options=options)
+        self.receivers = {name: Receiver(consumer, name, print) for name in ("orders", "mail")}
+
+        self.watchdog = _watchdog.Watchdog(self.transport, self._register, lambda *_: None)
+        await self.watchdog.ready.wait()
+
+    def _register(self):
+        for receiver in self.receivers.values():
+            receiver.register()
+
+    def post(self, endpoint, path, headers, body, timeout):
+        if "extend" not in body:
+            return 204, {}
+
+        self.extensions.put(endpoint)
+        return 200, {"results": [{**item, "status": "done"} for item in body["extend"]]}
+
+    def extend(self, name):
+        """Holds a lease whose extension is due, and returns the endpoint of that extension."""
+        self.watchdog.tell("hold", id(self.receivers[name]), 3600, [(name, "uuid", 1000)])
+        self.watchdog.flush()
+        return self.extensions.get(timeout=300)
+
+
 @pytest.fixture
 def clock(monkeypatch):
     clock = SimpleNamespace(seconds=0)
@@ -105,6 +142,17 @@ def cluster(clock, request, monkeypatch):
     loop.run_until_complete(cluster.transport.close())
     assert not asyncio.all_tasks(loop)
     loop.close()
+
+
+@pytest.fixture
+def worker(cluster, monkeypatch):
+    worker = Worker(cluster)
+    monkeypatch.setattr(_watchdog, "_start_process", _watchdog._start_thread)
+    monkeypatch.setattr(_renewer.Renewer, "_post", worker.post)
+    cluster.loop.run_until_complete(worker.start())
+    yield worker
+
+    cluster.loop.run_until_complete(worker.watchdog.close())
 
 
 def test_only_the_requests_of_that_queue_move_to_its_dispatcher(cluster):
@@ -238,6 +286,43 @@ def test_nodes_that_name_each_other_move_the_client_only_after_a_while(cluster):
 
     cluster.clock.seconds += HOLD_SECONDS
     assert cluster.send(MANY) == "c" + "b" * (MANY - 1)
+
+
+def test_leases_are_extended_where_their_queue_is_polled(cluster, worker):
+    assert worker.extend("orders") == "a"
+
+    cluster.send(MANY)
+    assert (worker.extend("orders"), worker.extend("mail")) == ("c", "a")
+
+
+def test_renewed_token_does_not_move_the_extensions(cluster, worker):
+    cluster.send(MANY)
+    worker.extend("orders")
+
+    cluster.transport.credentials.token = "renewed"
+    assert worker.extend("orders") == "c"
+
+
+def test_extensions_leave_a_silent_dispatcher_with_the_client(cluster, worker):
+    cluster.send(MANY)
+    assert worker.extend("orders") == "c"
+
+    cluster.transport.endpoints.leave_silent("c", "a")
+    assert worker.extend("orders") == "a"
+
+
+def test_lease_of_an_abandoned_job_is_kept_where_its_queue_was_polled(cluster, monkeypatch):
+    async def run(keeper):
+        chosen.append(keeper._watchdog._transport.endpoints.current)
+        await keeper._watchdog.close()
+
+    chosen = []
+    monkeypatch.setattr(_abandoned._Keeper, "run", run)
+    cluster.send(MANY)
+
+    job = Mock(path="/v1/queues/orders")
+    cluster.loop.run_until_complete(_abandoned._keep_all([job], cluster.transport))
+    assert chosen == ["c"]
 
 
 def test_probe_does_not_override_a_later_failure(clock):
