@@ -72,7 +72,9 @@ impl InFlight {
         let Self { rounds, destination, number } = &self;
         let gathering = rounds.lock().get(destination).and_then(|it| it.gathering_after(*number));
         if let Some(gathering) = gathering {
-            rounds.join(destination, true, |round| round.gather(gathering));
+            // This adds no request, so it must not end the wait of deferred ones.
+            let is_awaited = false;
+            rounds.join(destination, is_awaited, |round| round.gather(gathering));
         }
     }
 }

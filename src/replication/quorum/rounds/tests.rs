@@ -248,7 +248,7 @@ async fn clients_that_do_not_return_delay_others_by_at_most_one_round() {
     assert_eq!(fixture.request(2).submit().await, (Some(1), COMMIT_TIME));
 
     submit_all([1; 8].map(|stream| fixture.request(stream))).await;
-    sleep(2 * COMMIT_TIME).await;
+    sleep(DEFERRED_ACK_DELAY + COMMIT_TIME).await;
     assert!(fixture.rounds.lock().is_empty());
 }
 
@@ -327,6 +327,18 @@ async fn each_request_keeps_its_deadline_and_its_record() {
 
     let round = fixture.peers[0].rounds.lock().remove(0);
     assert!(round.items.iter().map(|it| it.expires_early_ms).eq([0, 2_000, 0, 6_000]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn end_of_a_shared_round_does_not_start_a_deferred_one() {
+    let fixture = Fixture::new(COMMIT_TIME);
+    let deferred = async {
+        sleep(Duration::from_millis(1)).await;
+        TestRequest { behavior: Behavior::Deferred, ..fixture.request(2) }.submit().await.1
+    };
+
+    let (_, time) = join(submit_all([1; 8].map(|stream| fixture.request(stream))), deferred).await;
+    assert_eq!(time, DEFERRED_ACK_DELAY + COMMIT_TIME);
 }
 
 #[tokio::test(start_paused = true)]
