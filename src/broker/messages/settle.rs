@@ -252,38 +252,6 @@ impl Settler {
         Ok(self.finish_settlements(pending).await)
     }
 
-    /// Extends leases like [`Self::settle`], but reports `Lost` instead of `Unknown` for a message
-    /// that has left the queue. Replicas abstain on one whose key they have forgotten
-    /// (KeyGcRequiresAllReplicas).
-    ///
-    /// # Errors
-    /// The same as [`Self::settle`].
-    #[boxed]
-    pub async fn extend_received(
-        &self,
-        caller: &Caller,
-        queue: &str,
-        extensions: Vec<Settlement>,
-    ) -> BrokerResult<Vec<SettleStatus>> {
-        let source = Source::Queue(queue);
-        let mut pending =
-            self.prepare_settlements(Permission::Receive, caller, source, extensions).await?;
-        self.run_settlements(&mut pending).await;
-
-        let PendingSettlements { info, receipts, results, .. } = &mut pending;
-        for (receipt, result) in receipts.iter().zip(results) {
-            let (Ok(receipt), Some(SettleOutcome::Unknown)) = (receipt, *result) else { continue };
-            let id = MessageId::from_position(receipt.position);
-            match self.browser.find(&info.stream, info.reader, id, u64::MAX).await {
-                Ok(None) => *result = Some(SettleOutcome::Lost),
-                Ok(Some(_)) => {}
-                Err(_) => break,
-            }
-        }
-
-        Ok(self.finish_settlements(pending).await)
-    }
-
     /// Settles receipts and then receives without waiting. Acknowledgments of active leases share
     /// the receive's quorum round, if there are no other settlements.
     ///

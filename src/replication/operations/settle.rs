@@ -225,7 +225,8 @@ impl Settlements {
         let request = round.into_request(stream, reader, items);
         self.count_votes(stream, request.clone(), &mut tallies, on_early).await;
 
-        let mut outcomes: Vec<_> = tallies.iter().map(SettleTally::outcome).collect();
+        let voted = tallies.iter().zip(items_of(&request.request));
+        let mut outcomes: Vec<_> = voted.map(|(tally, item)| tally.outcome_for(item)).collect();
         if !tallies.all(|it| !it.needs_retry(&stream.view)) {
             Box::pin(self.repeat_round(stream, request, tallies, &mut outcomes)).await;
         }
@@ -267,7 +268,7 @@ impl Settlements {
             let request = QuorumRequest { request: Arc::new(Request::Settle(op)), ..first.clone() };
             self.count_votes(&next, request, &mut tallies, &mut |_| {}).await;
             for (i, tally) in indexes.iter().zip(tallies.iter()) {
-                outcomes[*i] = tally.outcome();
+                outcomes[*i] = tally.outcome_for(&items_of(&first.request)[*i]);
             }
             stream = Cow::Owned(next);
         }
@@ -281,7 +282,12 @@ impl Settlements {
         on_early: &mut EarlyOutcomes<'_, SettleOutcome>,
     ) {
         let view = &stream.view;
-        let is_final = |it: &SettleTally| it.is_round_over(view) && !it.needs_retry(view);
+        let settlement = request.request.clone();
+        let final_outcome = |tally: &SettleTally, index: usize| {
+            let is_final = tally.is_round_over(view) && !tally.needs_retry(view);
+            is_final.then(|| tally.outcome_for(&items_of(&settlement)[index]))
+        };
+
         self.ctx
             .coordinator
             .broadcast(stream, request, None, |node, response| {
@@ -289,7 +295,7 @@ impl Settlements {
 
                 let is_over = tallies.all(|it| it.is_round_over(view));
                 if !is_over && tallies.has_exceptions() {
-                    on_early(&|i| is_final(tallies.get(i)).then(|| tallies.get(i).outcome()));
+                    on_early(&|i| final_outcome(tallies.get(i), i));
                 }
                 is_over
             })
@@ -312,6 +318,13 @@ impl Settlements {
     /// Returns the clock on which holders time their leases.
     pub(super) fn clock(&self) -> &ClusterClock {
         self.ctx.coordinator.clock()
+    }
+}
+
+fn items_of(request: &Request) -> &[SettleItem] {
+    match request {
+        Request::Settle(op) => &op.items,
+        _ => &[],
     }
 }
 

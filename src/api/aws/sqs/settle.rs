@@ -9,7 +9,7 @@ use crate::call::{Call, in_range};
 use crate::error::AwsError;
 use serde::Deserialize;
 use tertulia_base::limits::LEASE_SECONDS_MAX;
-use tertulia_broker::{Action, BrokerError, Outcome, SettleStatus, Settlement};
+use tertulia_broker::{Action, BrokerError, Outcome, SettleStatus, Settlement, Source};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -127,7 +127,7 @@ async fn settle(
         let receipts = settlements.into_iter().map(|it| it.receipt).collect();
         call.broker.settler.delete_received(call.caller, queue, receipts).await?
     } else {
-        call.broker.settler.extend_received(call.caller, queue, settlements).await?
+        call.broker.settler.settle(call.caller, Source::Queue(queue), settlements).await?
     };
     Ok(statuses.into_iter().map(|status| to_result(status, is_delete)).collect())
 }
