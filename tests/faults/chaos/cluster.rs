@@ -1,7 +1,9 @@
 //! A cluster of real processes, with helpers for injecting faults.
 
+use common::eventually::eventually;
 use common::process::{Ports, Process, run};
 use futures_util::future::join_all;
+use serde_json::json;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -198,7 +200,22 @@ impl Cluster {
         self.nodes[0] = Some(self.launch_with_seeds(0, &self.endpoints[..1]).await);
         for index in 1..NODES {
             self.start(index).await;
+            self.wait_for_discovery(index).await;
         }
+    }
+
+    /// Waits until a non-member has found the members. `/readyz` cannot tell, because it fails until
+    /// the node joins. But only the members can confirm that a user does not exist.
+    async fn wait_for_discovery(&self, index: usize) {
+        let client = self.client();
+        let url = format!("{}/v1/sessions", self.urls()[index]);
+        let credentials = json!({ "username": "nobody", "password": "not a password" });
+
+        let is_rejected = async || {
+            let response = client.post(&url).json(&credentials).send().await;
+            response.is_ok_and(|response| response.status() == 401)
+        };
+        eventually("the new node finds the cluster", Duration::from_secs(60), is_rejected).await;
     }
 
     /// Starts all nodes concurrently, because no node can become ready without its peers.
