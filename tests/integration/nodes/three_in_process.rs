@@ -554,9 +554,10 @@ async fn lease_on_a_purged_message_is_lost_once_its_key_is_collected() {
         assert_eq!(outcome, SettleOutcome::Lost, "{action:?}, late: {is_late}");
     }
 
+    // The request may have reached this replica, and nothing is known about its vote (G7).
     cluster.disconnect(2);
     let ack = lease.to_settle_item(SettleAction::Ack);
-    assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Lost);
+    assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Unknown);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
