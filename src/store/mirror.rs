@@ -11,6 +11,7 @@ use super::memtable::{RowValue, TableChanges};
 use super::rebuild::{self, Definition};
 use super::{ReadError, Table};
 use redb::{Database, ReadableDatabase, WriteTransaction};
+use std::collections::BTreeSet;
 
 /// The tables that have a mirror.
 pub(super) const MIRRORED: [Table; 3] = [Table::Node, Table::Records, Table::Acceptors];
@@ -48,6 +49,15 @@ impl RowCopy {
             (Self::Mirror, Table::Acceptors) => Definition::new("acceptors_mirror"),
             (Self::Mirror, _) => unreachable!("{table:?} has no mirror"),
         }
+    }
+
+    /// Converts a value of this copy to its form in the other. A corrupt one stays as it is.
+    fn convert(self, key: &[u8], stored: &[u8]) -> Vec<u8> {
+        let mut copied = stored.to_vec();
+        if let Some(VerifiedValue::Inline(tag, bytes)) = codec::parse(key, stored) {
+            codec::encode_into(&mut copied, key, self.other().tag(self.tag(tag)), bytes);
+        }
+        copied
     }
 
     fn other(self) -> Self {
@@ -118,11 +128,7 @@ fn overwrite(database: &Database, target: RowCopy, table: Table) -> Result<(), r
 
     let mut rows = transaction.open_table(target.definition(table))?;
     let gaps = rebuild::walk(&database.begin_read()?, source.definition(table), |key, stored| {
-        let mut copied = stored.to_vec();
-        if let Some(VerifiedValue::Inline(tag, bytes)) = codec::parse(key, stored) {
-            codec::encode_into(&mut copied, key, target.tag(source.tag(tag)), bytes);
-        }
-        rows.insert(key, &copied[..])?;
+        rows.insert(key, &source.convert(key, stored)[..])?;
         Ok(())
     })?;
     if !gaps.is_empty() {
@@ -133,14 +139,64 @@ fn overwrite(database: &Database, target: RowCopy, table: Table) -> Result<(), r
     Ok(transaction.commit()?)
 }
 
+/// Replaces the corrupt rows in one copy of a table, whose pages must be readable, with those that
+/// are intact in the other. Returns whether there were any.
+fn patch(database: &Database, target: RowCopy, table: Table) -> Result<bool, redb::Error> {
+    let snapshot = database.begin_read()?;
+    let mut corrupt_keys = BTreeSet::new();
+    rebuild::walk(&snapshot, target.definition(table), |key, stored| {
+        corrupt_keys.extend(codec::parse(key, stored).is_none().then(|| key.to_vec()));
+        Ok(())
+    })?;
+
+    let source = target.other();
+    let mut restored = Vec::new();
+    rebuild::walk(&snapshot, source.definition(table), |key, stored| {
+        if corrupt_keys.contains(key) && codec::parse(key, stored).is_some() {
+            restored.push((key.to_vec(), source.convert(key, stored)));
+        }
+        Ok(())
+    })?;
+    if restored.is_empty() {
+        return Ok(false);
+    }
+
+    let transaction = begin_durable(database)?;
+    let mut rows = transaction.open_table(target.definition(table))?;
+    for (key, stored) in &restored {
+        rows.insert(&key[..], &stored[..])?;
+    }
+
+    drop(rows);
+    transaction.commit()?;
+    Ok(true)
+}
+
+/// Like [`summarize`], but first restores the corrupt rows that the other copy has.
+fn patch_and_summarize(
+    database: &Database,
+    copy: RowCopy,
+    table: Table,
+) -> Result<Option<Summary>, redb::Error> {
+    let summary = summarize(database, copy, table)?;
+    if summary.is_none_or(|it| it.corrupt_rows == 0) || !patch(database, copy, table)? {
+        return Ok(summary);
+    }
+
+    report_restored(table);
+    summarize(database, copy, table)
+}
+
 /// Makes both copies of the records and of the votes equal when the store is opened. A table with a
 /// corrupt page and no usable mirror is left to the rebuild, after which this must run again.
 pub(super) fn synchronize(database: &Database) -> Result<(), redb::Error> {
     let is_intact = |copy: Option<Summary>| copy.is_some_and(|it| it.corrupt_rows == 0);
 
     for table in RECORD_TABLES {
-        let primary = summarize(database, RowCopy::Table, table)?;
-        let mirror = summarize(database, RowCopy::Mirror, table)?;
+        // Each copy may have the only intact version of some row, so none is overwritten before that.
+        let primary = patch_and_summarize(database, RowCopy::Table, table)?;
+        let mirror = patch_and_summarize(database, RowCopy::Mirror, table)?;
+
         let target = if is_intact(mirror) && !is_intact(primary) {
             RowCopy::Table
         } else if primary.is_some() && primary != mirror {

@@ -91,6 +91,32 @@ async fn rows_and_stamp_survive_a_close() {
 }
 
 #[tokio::test]
+async fn each_copy_of_a_table_restores_the_rows_that_are_corrupt_in_the_other() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
+    let votes = [(b"a", b"the first vote"), (b"b", b"the other vote")];
+    let ops = votes.map(|(key, vote)| put(Table::Acceptors, key, vote));
+    submit(&store, ops.into()).await.unwrap();
+    store.close().await;
+
+    // A value starts with its tag, which the mirror inverts.
+    let [tables, _] = dir.files();
+    let mut file = std::fs::read(&tables).unwrap();
+    for ((_, vote), tag) in votes.into_iter().zip([7, !7]) {
+        let is_row = |row: &[u8]| row[0] == tag && row.ends_with(vote);
+        let start = file.windows(codec::HEADER_BYTES + vote.len()).position(is_row).unwrap();
+        file[start + codec::HEADER_BYTES] ^= 1;
+    }
+    std::fs::write(&tables, file).unwrap();
+
+    let store = dir.start(1);
+    for (key, vote) in votes {
+        assert_eq!(value(&store, Table::Acceptors, key).unwrap(), vote);
+    }
+    assert!(!store.has_corrupt_metadata());
+}
+
+#[tokio::test]
 async fn last_op_on_a_key_wins() {
     let dir = TestDir::new();
     let store = dir.start(0);
