@@ -209,7 +209,7 @@ impl Cluster {
     async fn wait_for_discovery(&self, index: usize) {
         let client = self.client();
         let url = format!("{}/v1/sessions", self.urls()[index]);
-        let credentials = json!({ "username": "nobody", "password": "not a password" });
+        let credentials = json!({ "username": "unknown", "password": "not a password" });
 
         let is_rejected = async || {
             let response = client.post(&url).json(&credentials).send().await;

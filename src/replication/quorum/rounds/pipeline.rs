@@ -4,7 +4,7 @@
 //! - Clients that got their responses together send their next requests almost together. After a
 //!   shared round, the next one therefore waits for as many requests, but no longer than that round
 //!   took. Otherwise the first to arrive would take a round of their own.
-//! - If nobody awaits any of its requests, it waits for one that is awaited.
+//! - If all of its requests are deferred, it waits for one that is not.
 //!
 //! A round that is full starts at once, and one in flight stops counting after [`ROUND_WAIT_MAX`].
 
