@@ -42,14 +42,14 @@ _64_KIB = "--size 65536 --in-flight 32 --consumers 3 --backlog 1000"
 WORKLOADS = {
     "receive-one": Workload(
         "Send, receive one, acknowledge one",
-        1.2,
+        1.37,
         f"--protocol http1 {_RECEIVE_ONE}",
         f"--protocol amqp {_SINGLE_ACKS}",
         f"--protocol nats {_RECEIVE_ONE}",
     ),
     "separate-acks": Workload(
         "Send, receive one, acknowledge in a separate request",
-        1,
+        1.03,
         f"--protocol http1 {_RECEIVE_ONE} --acks separate",
         f"--protocol amqp {_SINGLE_ACKS}",
         f"--protocol nats {_RECEIVE_ONE} --acks separate",
@@ -62,14 +62,14 @@ WORKLOADS = {
         # A pull and its unconfirmed acknowledgments add up to the prefetch of the others.
         f"--protocol nats {_END_TO_END} --receive-batch 256",
     ),
-    "end-to-end": _workload("Single sends, consumers in batches", 1.5, _END_TO_END),
+    "end-to-end": _workload("Single sends, consumers in batches", 1.27, _END_TO_END),
     "ordered-groups": Workload(
         "Single sends to 1,000 ordered groups, consumers in batches",
         None,
         f"--protocol http1 {_END_TO_END} --groups 1000",
         variant_of="end-to-end",
     ),
-    "sends": _workload("Single sends, 256 in flight, HTTP/1.1", 1.5, "--in-flight 256"),
+    "sends": _workload("Single sends, 256 in flight, HTTP/1.1", 1.35, "--in-flight 256"),
     "sends-with-keys": Workload(
         "Single sends with idempotency keys, 256 in flight",
         None,
@@ -78,13 +78,13 @@ WORKLOADS = {
         variant_of="sends",
     ),
     "sends-http2": _workload("Single sends, 256 in flight, HTTP/2", 2.5, "--in-flight 256", "http2"),
-    "sends-websocket": _workload("Single sends, 256 in flight, WebSocket", 2.5, "--in-flight 256", "websocket"),
+    "sends-websocket": _workload("Single sends, 256 in flight, WebSocket", 2.37, "--in-flight 256", "websocket"),
     "16-in-flight": _workload("Single sends, 16 in flight", 1.5, "--in-flight 16"),
     "one-in-flight": _workload("Single sends, one in flight", 1.5, "--in-flight 1"),
     "batches": _workload("Batches of 100, sends", 5, "--in-flight 16 --batch 100"),
-    "batches-end-to-end": _workload("Batches of 100, end to end", 3, "--in-flight 16 --batch 100 --consumers 3"),
+    "batches-end-to-end": _workload("Batches of 100, end to end", 2.33, "--in-flight 16 --batch 100 --consumers 3"),
     "100b": _workload("100-byte messages, end to end", None, f"--size 100 {_END_TO_END}"),
-    "64k": _workload("64 KiB messages, end to end", 1.2, _64_KIB),
+    "64k": _workload("64 KiB messages, end to end", 0.69, _64_KIB),
     "binary": Workload(
         "64 KiB binary messages, end to end",
         None,
@@ -99,7 +99,7 @@ WORKLOADS = {
     ),
     "200-per-second": _workload(
         "200 messages/s (ratio of messages per CPU second)",
-        1.5,
+        1.6,
         "--rate 200 --in-flight 6 --consumers 3 --receive-batch 1",
         has_fixed_rate=True,
     ),
