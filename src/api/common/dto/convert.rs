@@ -51,13 +51,7 @@ pub(crate) fn to_i32(count: impl TryInto<i32>) -> i32 {
 
 /// Returns the text form of a UUID.
 pub fn format_uuid(bytes: [u8; 16]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    const OFFSETS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
-
-    let mut text = [b'-'; 36];
-    for (byte, offset) in bytes.into_iter().zip(OFFSETS) {
-        text[offset] = DIGITS[usize::from(byte >> 4)];
-        text[offset + 1] = DIGITS[usize::from(byte & 0xf)];
-    }
-    String::from_utf8(text.into()).expect("digits are ASCII")
+    let mut buffer = [0; 32];
+    let hex = base16ct::lower::encode_str(&bytes, &mut buffer).expect("each byte has two digits");
+    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
