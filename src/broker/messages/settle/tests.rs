@@ -9,6 +9,16 @@ use futures_util::FutureExt as _;
 use std::pin::pin;
 use std::sync::Arc;
 
+/// Sends a message to the queue `q`, receives it and returns its receipt.
+async fn send_and_lease(broker: &Broker, caller: &Caller) -> String {
+    let messages = vec![OutgoingMessage::from_body(Body::Text("job".into()))];
+    broker.producer.send(caller, "q", messages, Durability::Quorum, None).await.unwrap();
+
+    let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
+    let received = broker.receiver.receive(caller, Source::Queue("q"), request, || ()).await;
+    received.unwrap().remove(0).receipt.unwrap()
+}
+
 /// A queue `q` whose only message has outlasted its last lease.
 struct Fixture {
     broker: Arc<Broker>,
@@ -31,11 +41,8 @@ impl Fixture {
             ..QueueChange::default()
         };
         broker.objects.put_queue(&ana, "q", change).await.unwrap();
-        let messages = vec![OutgoingMessage::from_body(Body::Text("slow".into()))];
-        broker.producer.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
-        let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
-        let received = broker.receiver.receive(&ana, Source::Queue("q"), request, || ()).await;
-        let receipt = received.unwrap().remove(0).receipt.unwrap();
+
+        let receipt = send_and_lease(&broker, &ana).await;
         clock.advance_ms(40_000);
         let fixture = Self { broker, clock, ana, receipt };
         assert_eq!(fixture.ready_and_moved().await, (1, 0));
@@ -101,11 +108,7 @@ async fn is_ack_deferred(change: QueueChange, is_awaited: bool, age_ms: u64) -> 
     let change = QueueChange { lease_seconds: Some(30), ..change };
     broker.objects.put_queue(&ana, "q", change).await.unwrap();
 
-    let messages = vec![OutgoingMessage::from_body(Body::Text("job".into()))];
-    broker.producer.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
-    let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
-    let received = broker.receiver.receive(&ana, Source::Queue("q"), request, || ()).await;
-    let receipt = received.unwrap().remove(0).receipt.unwrap();
+    let receipt = send_and_lease(&broker, &ana).await;
     clock.advance_ms(age_ms);
 
     let replica = broker.deps.replication.coordinator.replica();
