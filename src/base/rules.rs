@@ -103,6 +103,8 @@ pub enum Rule {
     FencingTokensIncrease,
     /// A force release looks up the lease on a majority of the replicas.
     ForceReleaseRequiresMajority,
+    /// An acknowledgment succeeds if a majority does not know its message.
+    ForgottenMessagesAreSettled,
     /// A node that becomes an acceptor again starts with no votes.
     FormerAcceptorsStartEmpty,
     /// A node that becomes a replica again starts with no data.

@@ -62,6 +62,11 @@ impl Tally {
         Self { view, votes: SmallVec::new() }
     }
 
+    /// Returns the view whose replicas vote.
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
     fn record(&mut self, voter: NodeId, vote: Vote) {
         if self.view.contains(voter) && self.vote_of(voter).is_none() {
             self.votes.push((voter, vote));

@@ -149,7 +149,10 @@ pub enum SettleVote {
     /// The lease was released or superseded. Nothing is stored (AckRequiresCurrentLease).
     LeaseLost,
     /// The replica abstains and stores nothing. Either it does not have the message yet and cannot
-    /// record the action without it (KeyedAckRequiresMessage), or the message is settled but
+    /// record a removal or pin without it (KeyedAckRequiresMessage), or the message is settled but
     /// another lease on it is still active on this replica (AckRequiresCurrentLease).
     Abstained,
+    /// The replica abstains on an acknowledgment, because it does not know the message. It has
+    /// either not received it yet, or forgotten it (ForgottenMessagesAreSettled).
+    Missing,
 }

@@ -33,7 +33,7 @@ pub use super::wire::receive::SettleOutcome;
 pub enum Timing {
     /// At once. The leases are active.
     OnTime,
-    /// After a majority has confirmed that the leases, which have expired, were not superseded.
+    /// After a majority has confirmed that the leases, which may have expired, were not superseded.
     Late,
     /// With the round of another request, or after a delay. The client does not wait.
     Deferred,
@@ -103,9 +103,15 @@ impl Settlements {
     ) -> Vec<SettleOutcome> {
         let current = self.ctx.coordinator.with_current_view(stream);
         let stream = &*current;
+
         if items.iter().any(|it| !matches!(it.action, SettleAction::Ack | SettleAction::Remove)) {
+            // A silent replica may record what the others reject, so only a check can then report
+            // a lost lease (G7).
+            let needs_check = self.ctx.coordinator.is_missing_a_replica(stream);
+            let timing = if needs_check { Timing::Late } else { timing };
             return self.settle_once(stream, reader, items, timing, reasons).await;
         }
+
         let acks = SmallVec::<[_; 1]>::from_slice(&items);
         let outcomes = self.settle_once(stream, reader, items, timing, reasons).await;
         // A round fails as soon as a call is refused, which is before the failure detector notices.
@@ -225,8 +231,7 @@ impl Settlements {
         let request = round.into_request(stream, reader, items);
         self.count_votes(stream, request.clone(), &mut tallies, on_early).await;
 
-        let voted = tallies.iter().zip(items_of(&request.request));
-        let mut outcomes: Vec<_> = voted.map(|(tally, item)| tally.outcome_for(item)).collect();
+        let mut outcomes: Vec<_> = tallies.iter().map(SettleTally::outcome).collect();
         if !tallies.all(|it| !it.needs_retry(&stream.view)) {
             Box::pin(self.repeat_round(stream, request, tallies, &mut outcomes)).await;
         }
@@ -268,7 +273,7 @@ impl Settlements {
             let request = QuorumRequest { request: Arc::new(Request::Settle(op)), ..first.clone() };
             self.count_votes(&next, request, &mut tallies, &mut |_| {}).await;
             for (i, tally) in indexes.iter().zip(tallies.iter()) {
-                outcomes[*i] = tally.outcome_for(&items_of(&first.request)[*i]);
+                outcomes[*i] = tally.outcome();
             }
             stream = Cow::Owned(next);
         }
@@ -282,12 +287,7 @@ impl Settlements {
         on_early: &mut EarlyOutcomes<'_, SettleOutcome>,
     ) {
         let view = &stream.view;
-        let settlement = request.request.clone();
-        let final_outcome = |tally: &SettleTally, index: usize| {
-            let is_final = tally.is_round_over(view) && !tally.needs_retry(view);
-            is_final.then(|| tally.outcome_for(&items_of(&settlement)[index]))
-        };
-
+        let is_final = |it: &SettleTally| it.is_round_over(view) && !it.needs_retry(view);
         self.ctx
             .coordinator
             .broadcast(stream, request, None, |node, response| {
@@ -295,7 +295,7 @@ impl Settlements {
 
                 let is_over = tallies.all(|it| it.is_round_over(view));
                 if !is_over && tallies.has_exceptions() {
-                    on_early(&|i| final_outcome(tallies.get(i), i));
+                    on_early(&|i| is_final(tallies.get(i)).then(|| tallies.get(i).outcome()));
                 }
                 is_over
             })
@@ -318,13 +318,6 @@ impl Settlements {
     /// Returns the clock on which holders time their leases.
     pub(super) fn clock(&self) -> &ClusterClock {
         self.ctx.coordinator.clock()
-    }
-}
-
-fn items_of(request: &Request) -> &[SettleItem] {
-    match request {
-        Request::Settle(op) => &op.items,
-        _ => &[],
     }
 }
 

@@ -532,34 +532,6 @@ async fn all_expired_keys_are_collected() {
     }
 }
 
-/// A worker repeats an ack with an unknown outcome for as long as it runs.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lease_on_a_purged_message_is_lost_once_its_key_is_collected() {
-    let cluster = ReplicaCluster::with_dedup_window(3, 0).await;
-    let dot = id_of(&cluster.send_at(0, keyed("k", "one"), true).await).dot();
-    let lease = cluster.receive_at(0, 1, LEASE_MS).await.unwrap()[0].lease;
-    cluster.purge_at(0).await.unwrap();
-    cluster.catch_up(1, 0).await;
-    cluster.catch_up(2, 0).await;
-
-    cluster.advance_time(Duration::from_secs(12));
-    for node in 0..3 {
-        cluster.gc_dedup_keys(node).await;
-        assert!(!cluster.is_known(node, dot).await);
-    }
-
-    let actions = [SettleAction::Ack, SettleAction::Extend { duration_ms: LEASE_MS }];
-    for (action, is_late) in actions.into_iter().flat_map(|it| [(it, false), (it, true)]) {
-        let outcome = cluster.settle(lease.to_settle_item(action), is_late).await;
-        assert_eq!(outcome, SettleOutcome::Lost, "{action:?}, late: {is_late}");
-    }
-
-    // The request may have reached this replica, and nothing is known about its vote (G7).
-    cluster.disconnect(2);
-    let ack = lease.to_settle_item(SettleAction::Ack);
-    assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Unknown);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn key_is_collected_only_once_settled_on_all_replicas() {
     let cluster = ReplicaCluster::with_dedup_window(3, 0).await;

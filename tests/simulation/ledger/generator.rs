@@ -75,7 +75,7 @@ const FEATURES: &[(Feature, u64, &[Action])] = &[
     (Feature::Ttls, 25, &[]),
     (Feature::Delays, 40, &[]),
     (Feature::Groups, 40, &[]),
-    (Feature::Keys, 30, &[]),
+    (Feature::Keys, 30, &[Generator::outlive_key]),
     (Feature::SizeLimits, 55, &[]),
     (Feature::DeliveryLimits, 20, &[]),
     (Feature::Quotas, 25, &[Generator::set_quotas]),

@@ -3,11 +3,11 @@
 use super::SettleOutcome;
 use crate::quorum::peers::CallError;
 use crate::quorum::tallies::Tallies;
+use std::collections::BTreeSet;
 use tertulia_base::ids::NodeId;
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::layout::view::View;
-use tertulia_protocol::op::{
-    QuorumOutcome, ReplicaError, Response, SettleAction, SettleItem, SettleVote,
-};
+use tertulia_protocol::op::{QuorumOutcome, ReplicaError, Response, SettleAction, SettleVote};
 use tertulia_protocol::quorum::{Tally, is_quorum};
 
 /// Records a replica's response in the tallies of all settlements.
@@ -22,7 +22,7 @@ pub(super) fn record(
         }
         Ok(Response::Rejected(error)) => tallies.record_all(|it| it.reject(node, Some(*error))),
         Err(CallError::NotSent) => tallies.record_all(|it| it.reject(node, None)),
-        Ok(_) | Err(CallError::Lost) => tallies.record_all(|it| it.record_no_response(node)),
+        Ok(_) | Err(CallError::Lost) => tallies.record_all(|it| it.tally.record_lost(node)),
     }
 }
 
@@ -33,10 +33,8 @@ pub(super) struct SettleTally {
     /// Counts the replicas that report the lease as lost, because another lease was granted or the
     /// message is settled.
     loss_reports: Tally,
-    /// Counts the replicas that abstain.
-    abstentions: Tally,
-    /// Whether a replica has recorded the settlement in this round, or may have.
-    may_be_recorded: bool,
+    /// The replicas that do not know the message of an acknowledgment.
+    missing_on: BTreeSet<NodeId>,
     error: Option<ReplicaError>,
     check_only: bool,
     /// Whether a replica is not in the view of this round.
@@ -52,8 +50,7 @@ impl SettleTally {
         Self {
             tally: Tally::new(view.clone()),
             loss_reports: Tally::new(view.clone()),
-            abstentions: Tally::new(view.clone()),
-            may_be_recorded: false,
+            missing_on: BTreeSet::new(),
             error: None,
             check_only,
             has_view_mismatch: false,
@@ -64,36 +61,24 @@ impl SettleTally {
 
     fn record_vote(&mut self, node: NodeId, vote: SettleVote) {
         match vote {
-            SettleVote::Accepted => self.record_acceptance(node),
+            SettleVote::Accepted => self.tally.record_yes(node),
             // The replica votes in this view, and has moved on since it recorded the settlement.
-            SettleVote::LeaseLost if self.ended_on.contains(&node) => self.record_acceptance(node),
+            SettleVote::LeaseLost if self.ended_on.contains(&node) => self.tally.record_yes(node),
             SettleVote::LeaseLost => {
                 self.tally.record_no(node);
                 self.loss_reports.record_yes(node);
-                self.abstentions.record_no(node);
             }
-            // The replica abstains because it is missing the message. It may have the message by
-            // the time of a retry.
-            SettleVote::Abstained => {
+            // The replica may accept a retry.
+            SettleVote::Abstained => self.tally.record_lost(node),
+            SettleVote::Missing => {
                 self.tally.record_lost(node);
-                self.abstentions.record_yes(node);
+                self.missing_on.insert(node);
             }
         }
     }
 
-    fn record_acceptance(&mut self, node: NodeId) {
-        self.may_be_recorded = true;
-        self.tally.record_yes(node);
-    }
-
-    fn record_no_response(&mut self, node: NodeId) {
-        self.may_be_recorded = true;
-        self.tally.record_lost(node);
-    }
-
     /// Records that a replica wrote nothing. `error` is `None` if the request did not reach it.
     fn reject(&mut self, node: NodeId, error: Option<ReplicaError>) {
-        self.abstentions.record_no(node);
         self.error = error.or(self.error);
         self.has_view_mismatch |=
             matches!(error, Some(ReplicaError::ViewChanged | ReplicaError::NotMember));
@@ -106,26 +91,18 @@ impl SettleTally {
     /// which replicas have recorded the settlement.
     pub(super) fn is_round_over(&self, view: &View) -> bool {
         let may_repeat = self.has_view_mismatch || view.deciding_sets().len() > 1;
+        let may_be_forgotten = !self.missing_on.is_empty();
         self.is_decided()
             || self.tally.is_complete()
-            || (self.tally.outcome().is_some() && !may_repeat && !self.may_be_forgotten())
+            || (self.tally.outcome().is_some() && !may_repeat && !may_be_forgotten)
     }
 
-    /// Returns whether a majority abstains, or still can, while nothing has been recorded.
-    fn may_be_forgotten(&self) -> bool {
-        !self.check_only
-            && !self.may_be_recorded
-            && matches!(self.abstentions.outcome(), None | Some(QuorumOutcome::Done))
-    }
-
-    /// Returns the outcome for `item`, which is the one that was voted on.
-    ///
-    /// The majority that granted a lease had the message. If a majority now abstains, the message
-    /// has been settled and its key collected, and no retry could succeed (KeyedAckRequiresMessage).
-    pub(super) fn outcome_for(&self, item: &SettleItem) -> SettleOutcome {
-        let had_lease = item.counter > 0;
-        let is_forgotten = self.may_be_forgotten() && self.tally.is_complete() && !self.is_in_doubt;
-        if had_lease && is_forgotten { SettleOutcome::Lost } else { self.outcome() }
+    /// Returns whether a majority does not know the message. One of them had it when the lease was
+    /// granted, and forgot it only after all replicas had settled it (ForgottenMessagesAreSettled).
+    fn is_forgotten(&self) -> bool {
+        !self.missing_on.is_empty()
+            && is_quorum(self.tally.view(), &self.missing_on)
+            && rule_on(Rule::ForgottenMessagesAreSettled)
     }
 
     fn is_decided(&self) -> bool {
@@ -151,7 +128,7 @@ impl SettleTally {
 
     /// Returns the outcome of all rounds. If one may have been recorded, only a success changes the
     /// outcome (G7).
-    fn outcome(&self) -> SettleOutcome {
+    pub(super) fn outcome(&self) -> SettleOutcome {
         match self.round_outcome() {
             outcome if outcome == SettleOutcome::Done || !self.is_in_doubt => outcome,
             _ => SettleOutcome::Unknown,
@@ -164,6 +141,10 @@ impl SettleTally {
         if self.check_only && self.tally.is_rejected() {
             return SettleOutcome::Lost;
         }
+        if self.is_forgotten() {
+            return SettleOutcome::Done;
+        }
+
         match self.tally.outcome() {
             Some(QuorumOutcome::Done) => SettleOutcome::Done,
             Some(QuorumOutcome::NotStored) if self.loss_reports.has_quorum() => SettleOutcome::Lost,
@@ -178,10 +159,7 @@ impl SettleTally {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::operations::settle::unleased_item;
-    use SettleVote::{Abstained, Accepted, LeaseLost};
-    use tertulia_base::hlc::Hlc;
-    use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+    use SettleVote::{Abstained, Accepted, LeaseLost, Missing};
     use tertulia_protocol::layout::view::ViewId;
 
     /// Returns the outcome of rounds on three replicas. One without a vote is in another view.
@@ -212,42 +190,32 @@ mod tests {
         assert_eq!(ack([Some(LeaseLost), Some(LeaseLost), None]), SettleOutcome::Lost);
     }
 
-    /// Covers G7.
     #[test]
-    fn abstaining_majority_ends_a_lease_only_if_nothing_can_have_been_recorded() {
+    fn ack_is_done_once_a_majority_does_not_know_the_message() {
         let view = View::new(ViewId::NONE, vec![(0..3).map(NodeId).collect()]);
-        let position =
-            (Hlc { wall_ms: 1, logical: 0, node: NodeId(0) }, Dot::Keyed(KeyedId([1; 16])));
-        let unleased = unleased_item(position, SettleAction::Ack);
-        let leased = SettleItem { counter: 1, ..unleased };
-
         let vote = |vote| Ok(Response::Settled(vec![vote]));
-        let outcome = |item, responses: [Result<Response, CallError>; 3]| {
+        let outcome = |responses: &[Result<Response, CallError>; 3]| {
             let mut tallies = Tallies::new(1, SettleTally::new(&view, false));
             for (node, response) in view.replicas().into_iter().zip(responses) {
                 if !tallies.get(0).is_round_over(&view) {
-                    record(&mut tallies, node, &response);
+                    record(&mut tallies, node, response);
                 }
             }
-            tallies.get(0).outcome_for(item)
+            tallies.get(0).outcome()
         };
 
-        for (other, expected) in [
-            (vote(Abstained), SettleOutcome::Lost),
-            (Err(CallError::NotSent), SettleOutcome::Lost),
-            (Err(CallError::Lost), SettleOutcome::Unknown),
-            (vote(Accepted), SettleOutcome::Unknown),
+        for (mut responses, expected) in [
+            ([vote(Missing), vote(Missing), vote(Accepted)], SettleOutcome::Done),
+            ([vote(Missing), vote(Missing), Err(CallError::NotSent)], SettleOutcome::Done),
+            ([vote(Missing), vote(Missing), Err(CallError::Lost)], SettleOutcome::Done),
+            ([vote(Missing), vote(Accepted), Err(CallError::NotSent)], SettleOutcome::Unknown),
+            ([vote(Missing), vote(Abstained), vote(Abstained)], SettleOutcome::Unknown),
         ] {
-            let mut responses = [other, vote(Abstained), vote(Abstained)];
             for _ in 0..responses.len() {
-                assert_eq!(outcome(&leased, responses.clone()), expected, "{responses:?}");
-                assert_eq!(outcome(&unleased, responses.clone()), SettleOutcome::Unknown);
+                assert_eq!(outcome(&responses), expected, "{responses:?}");
                 responses.rotate_left(1);
             }
         }
-
-        let minority = [vote(Abstained), Err(CallError::NotSent), Err(CallError::NotSent)];
-        assert_eq!(outcome(&leased, minority), SettleOutcome::Unknown);
     }
 
     /// Covers G7.

@@ -243,6 +243,7 @@ impl Driver {
     pub(super) async fn record(&mut self, effect: Effect, exchange: &Exchange) -> Checked {
         let Exchange { call, response, .. } = exchange;
         self.note_crashes();
+        self.check_settlement_is_decided(effect, exchange)?;
 
         // These requests may fail after a part of their work, unless they say that they did not.
         let has_parts = !call.body["settlements"].is_null() || !call.body["definitions"].is_null();
@@ -299,6 +300,24 @@ impl Driver {
                 self.background_clients.push(call.clone());
             }
             Effect::Restore | Effect::None => {}
+        }
+        Ok(())
+    }
+
+    /// A worker repeats a settlement until it has an outcome, so only a fault may leave that unknown.
+    fn check_settlement_is_decided(&self, effect: Effect, exchange: &Exchange) -> Checked {
+        let response = &exchange.response;
+        let has_unknown =
+            |batch: &Value| items(&batch["results"]).iter().any(|it| it["status"] == "unknown");
+        let is_unknown = match effect {
+            Effect::Acknowledge | Effect::Release => response["outcome"] == "unknown",
+            Effect::SettleBatch => has_unknown(response),
+            Effect::Receive => has_unknown(&response["settlements"]),
+            _ => false,
+        };
+
+        if is_unknown && self.faults.is_empty() {
+            return Err(Violation::new("unknown settlement without a fault", exchange.to_string()));
         }
         Ok(())
     }

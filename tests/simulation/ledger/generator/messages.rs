@@ -142,6 +142,19 @@ impl Generator {
         }
     }
 
+    /// A consumer whose message is purged, and then forgotten, before it settles.
+    pub(super) fn outlive_key(&mut self) {
+        let place = self.queue();
+        let message = json!({ "body": self.body(), "dedup_id": self.unique("k"), "group_id": "g" });
+        self.call("PATCH", &place, "", json!({ "dedup_window_seconds": 5 }));
+        self.call("POST", &place, "/messages", json!({ "messages": [message] }));
+
+        self.call("POST", &place, "/leases", json!({ "max_messages": 10, "lease_seconds": 40 }));
+        self.call("DELETE", &place, "/messages", Value::Null);
+        self.wait(&[35, 50]);
+        self.settle(&place);
+    }
+
     pub(super) fn fail_batch(&mut self) {
         let place = self.source();
         self.release_batch(&place);

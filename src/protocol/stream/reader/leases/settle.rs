@@ -47,7 +47,7 @@ impl ReaderRef<'_> {
 
         // A withdrawal refers to a ballot rather than a message.
         if presence == Presence::Required && item.action != SettleAction::Withdraw {
-            return SettleVote::Abstained;
+            return self.vote_without_message(item);
         }
 
         let dot = item.position.1;
@@ -61,6 +61,16 @@ impl ReaderRef<'_> {
             return SettleVote::LeaseLost;
         }
         decide_settle(self.tombstones.last_lease(dot), false, true, item, now_ms)
+    }
+
+    /// Votes on a message that this replica has not received yet, or has forgotten. It rejects what
+    /// it would reject for a settled message, and abstains on the rest (KeyedAckRequiresMessage).
+    fn vote_without_message(&self, item: &SettleItem) -> SettleVote {
+        match item.action {
+            SettleAction::Ack if !self.tombstones.may_have_moved_after(item) => SettleVote::Missing,
+            SettleAction::Remove | SettleAction::Pin(_) => SettleVote::Abstained,
+            _ => SettleVote::LeaseLost,
+        }
     }
 
     /// Returns whether an extension would revive an expired lease while the message's group blocks it
