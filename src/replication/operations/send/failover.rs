@@ -86,16 +86,7 @@ impl Sends {
         let send =
             ForwardedSend { request: &request, may_have_been_stored: &mut may_have_been_stored };
         let outcomes = match self.ctx.forwarder.forward(nodes, params.stream, send).await {
-            Forwarded::Done(mut outcomes) => {
-                // `is_local` was set by the node that ran the send. This node stores the message
-                // only if the `Store` request reaches it, so clear the flag.
-                for outcome in &mut outcomes {
-                    if let StoreOutcome::Done { is_local, .. } = outcome {
-                        *is_local = false;
-                    }
-                }
-                outcomes
-            }
+            Forwarded::Done(outcomes) => outcomes,
             Forwarded::RunLocally => {
                 Box::pin(self.admit(params, Arc::unwrap_or_clone(request).messages)).await
             }

@@ -100,7 +100,8 @@ pub struct Lease {
     /// When the message was first leased to a consumer, in ms on the cluster clock.
     pub first_received_ms: u64,
     /// Start of the lease on `CLOCK_BOOTTIME`, read before the first request was sent
-    /// (HolderTimerStartsFirst).
+    /// (HolderTimerStartsFirst). A node that forwards a receive sets it from its own clock.
+    #[serde(skip)]
     pub started_ms: u64,
     pub duration_ms: u64,
 }

@@ -146,7 +146,9 @@ pub enum StoreOutcome {
         is_duplicate: bool,
         /// Number of subscriptions that receive the message. Always 0 for a queue.
         matched: usize,
-        /// Whether the coordinating node's own replica has the message too.
+        /// Whether the coordinating node's own replica has the message too. It is false on a node that
+        /// has forwarded the send.
+        #[serde(skip)]
         is_local: bool,
         /// Whether a conflicting message is stored under the same key as well
         /// (ContestedKeysHaveNoWinner).
