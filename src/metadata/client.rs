@@ -12,14 +12,13 @@ use super::version_floor::SharedFloor;
 use super::wire::{KeyVersion, RECORDS_CALL, RecordEntry, Request, Response};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::{Clock, Rng, Spawn};
-use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{RECORD_CACHE_TTL, REGISTER_CALL_TIMEOUT};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::TaskRunner;
@@ -143,9 +142,7 @@ impl AcceptorClient {
         if key.kind == Kind::Layout {
             return active.placement.members().clone().decided_by_old_set();
         }
-        let hash = Sha256::new().chain_update(super::rows::row_key(key)).finalize();
-        let placement_key: [u8; 16] = hash[..16].try_into().expect("the slice has 16 bytes");
-        active.placement.acceptors_of(Generation(placement_key))
+        active.placement.acceptors_of(super::rows::placement_key(key))
     }
 
     /// Returns the view in which a majority must accept a record. A layout that changes the members

@@ -4,7 +4,9 @@
 
 use super::catalog::Scan;
 use super::registers::RegistersOpenError;
+use sha2::{Digest as _, Sha256};
 use std::ops::Bound;
+use tertulia_base::ids::Generation;
 use tertulia_protocol::record::{Kind, Record, RecordKey};
 use tertulia_store::{Lookup, Row, RowOp, SurvivingRows, Table};
 
@@ -37,6 +39,12 @@ pub(super) fn row_key(key: &RecordKey) -> Vec<u8> {
     out.push(kind_byte(key.kind));
     out.extend_from_slice(&key.name);
     out
+}
+
+/// Returns the hash that selects a record's acceptors. All versions must agree on it.
+pub(super) fn placement_key(key: &RecordKey) -> Generation {
+    let hash = Sha256::digest(row_key(key));
+    Generation(hash[..16].try_into().expect("the slice has 16 bytes"))
 }
 
 /// Decodes a row key.
@@ -110,7 +118,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use std::collections::{BTreeMap, BTreeSet};
-    use tertulia_base::ids::{ApiKeyId, Generation, NodeId, SessionId, SubscriptionId, UserId};
+    use tertulia_base::ids::{ApiKeyId, NodeId, SessionId, SubscriptionId, UserId};
     use tertulia_base::names::Zone;
     use tertulia_protocol::layout::changes::{ChangePhase, LayoutCommand, LayoutTransition};
     use tertulia_protocol::layout::versions::{LayoutInit, LayoutMember};
@@ -355,6 +363,12 @@ mod tests {
 
     fn record(state: RecordState, value: Value) -> Record {
         Record { generation: Generation([1; 16]), version: 300, state, value }
+    }
+
+    #[test]
+    fn placement_key_matches_golden_value() {
+        let key = placement_key(&RecordKey::new(Kind::Queue, "q"));
+        assert_eq!(key.0[..], unhex("908bec6bfdac34f4dda380172cddfdc8")[..]);
     }
 
     /// Every later release must be able to read what is on disk today.

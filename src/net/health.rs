@@ -32,7 +32,8 @@ pub enum HealthIssue {
     DialFailed(NodeId, DialCause),
 }
 
-/// Why a node could not connect to a peer. Encoded with postcard, so variants may only be appended.
+/// Why a node could not connect to a peer. Start reports carry it at every format level, so it must
+/// not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DialCause {
     /// The peer's name does not resolve.

@@ -422,7 +422,7 @@ fn parse_health(text: &str) -> Option<Health> {
         lost_messages: fields.next()?.parse().ok()?,
         is_memory_low: fields.next()? == "1",
         has_recent_panic: fields.next()? == "1",
-        has_foreign_address: fields.next() == Some("1"),
+        has_foreign_address: fields.next()? == "1",
         corrupt_messages: 0,
     })
 }

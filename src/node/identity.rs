@@ -15,6 +15,8 @@ use tertulia_store::{ReadError, Row, RowOp, Table};
 const FORMAT: u8 = 1;
 const IDENTITY_KEY: &[u8] = b"identity";
 const STAMP_KEY: &[u8] = b"stamp";
+const PEER_START_PREFIX: &[u8] = b"start/";
+const ADDRESS_PREFIX: &[u8] = b"address/";
 
 /// A node's identity. It is generated along with the data directory, so an empty disk always yields
 /// a new node (OnlyReplicasVote).
@@ -139,7 +141,7 @@ pub fn read_start_history(row: Option<Row>) -> Result<StartHistory, CorruptIdent
 
 /// Returns the row key of a peer's last start.
 pub fn peer_start_key(node: NodeId) -> Vec<u8> {
-    [b"start/".as_slice(), &node.0.to_be_bytes()].concat()
+    [PEER_START_PREFIX, &node.0.to_be_bytes()].concat()
 }
 
 /// Returns the write that stores a peer's last start.
@@ -157,7 +159,7 @@ pub fn read_peer_start(row: &Row) -> Result<NodeStart, CorruptIdentity> {
 
 /// Returns the row key of the address that a member, which may be this node, advertises.
 pub fn address_key(node: NodeId) -> Vec<u8> {
-    [b"address/".as_slice(), &node.0.to_be_bytes()].concat()
+    [ADDRESS_PREFIX, &node.0.to_be_bytes()].concat()
 }
 
 /// Returns the write that stores a member's `host:port`.

@@ -55,7 +55,8 @@ impl StartRequest {
     }
 }
 
-/// How far the start of the requesting process has got. Variants may only be appended.
+/// How far the start of the requesting process has got.
+/// Its call is the same at every format level, so it must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum StartPhase {
     /// It is starting at the address that it had before.
@@ -108,7 +109,8 @@ impl LayoutSummary {
     }
 }
 
-/// What the peer makes of the requesting process. Variants may only be appended.
+/// What the peer makes of the requesting process.
+/// Its call is the same at every format level, so it must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Verdict {
     /// The process is the only one that responds for the node. Its start is recorded if it asked

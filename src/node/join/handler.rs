@@ -25,7 +25,7 @@ pub(super) struct JoinRequest {
 }
 
 /// The response to a [`JoinRequest`]. The strings are messages for the joining node's operator.
-/// Variants may only be appended.
+/// Its call is the same at every format level, so it must not change.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum JoinResponse {
     /// The layout includes the node.

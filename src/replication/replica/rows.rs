@@ -208,9 +208,11 @@ pub fn reader_key(stream: Generation, reader: SubscriptionId) -> RowKey {
     [stream.0, reader.0].as_flattened().into()
 }
 
+const SUBSCRIPTIONS_LABEL: &[u8] = b"set";
+
 /// Returns the key of a stream's subscription set.
 pub fn subscriptions_key(stream: Generation) -> Vec<u8> {
-    [&stream.0[..], b"set"].concat()
+    [&stream.0[..], SUBSCRIPTIONS_LABEL].concat()
 }
 
 const CONTEXT_LOG_LABEL: &[u8] = b"seen";

@@ -38,6 +38,7 @@ pub(super) fn describe() -> Vec<String> {
     lines.extend(describe_settings::<QueueChange>());
     lines.extend(describe_settings::<TopicChange>());
     lines.extend(describe_settings::<DeliveryChange>());
+    lines.push(format!("value tick key = {:x?}", DedupKey::for_tick(HEADER.stream, 60_000).0));
     lines.push(format!("value SNS subscription = {}", link_names::unreserved_name("a")));
     lines.push(format!("value shared link name = {}", link_names::shared_name("a")));
     lines.push(format!("value personal link name = {}", link_names::personal_name("a", "b")));

@@ -13,16 +13,19 @@ const SNAPSHOT: &str = "tests/integration/tidy/formats.txt";
 /// Defines the chunks of a backup file.
 const BACKUP_FILE: &str = "src/cli/backup/file.rs";
 /// The type aliases that occur in serialized types.
-const ALIASES: [&str; 17] = [
+const ALIASES: [&str; 20] = [
     "CopyPath",
     "DeadLetterState",
     "DeadLetterStates",
     "Digests",
     "Failures",
     "Grants",
+    "GroupListing",
     "IncarnationRanges",
     "KeyVersion",
+    "OrderKey",
     "Permissions",
+    "Plaintext",
     "Position",
     "ReaderProgress",
     "Reasons",
@@ -51,11 +54,18 @@ fn describe_fields(attrs: &[Attribute], fields: &Fields) -> String {
     format!("{}({})", attributes(attrs, "serde"), fields.join(", "))
 }
 
-/// Returns whether a constant is part of a row, a datagram or a cursor, or is a gossip key.
+/// Returns whether a constant is part of a row, a datagram or a cursor, or is a gossip key or the
+/// kind of a call.
 fn is_format_constant(item: &ItemConst) -> bool {
     let name = item.ident.to_string();
     let ty = text(&item.ty);
-    ty == "&[u8]" || (ty == "&str" && name.ends_with("_KEY")) || ty.starts_with("[Kind;")
+
+    match ty.as_str() {
+        "&[u8]" => true,
+        "&str" => name.ends_with("_KEY"),
+        "u16" => name.ends_with("_CALL"),
+        _ => ty.starts_with("[Kind;"),
+    }
 }
 
 /// Returns a line for each struct in a call of `exported!`. Backups contain the names of the fields.
@@ -91,7 +101,8 @@ fn describe(item: &Item) -> Vec<String> {
         Item::Struct(it) if is_serialized(&it.attrs) => {
             vec![format!("{} {}", it.ident, describe_fields(&it.attrs, &it.fields))]
         }
-        Item::Enum(it) if is_serialized(&it.attrs) => {
+        // The journal identifies a table by its position.
+        Item::Enum(it) if is_serialized(&it.attrs) || it.ident == "Table" => {
             let variants = it.variants.iter().enumerate();
             let released = variants.filter(|(_, it)| attributes(&it.attrs, "cfg").is_empty());
             let lines = released.map(|(index, variant)| {
