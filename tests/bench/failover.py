@@ -22,6 +22,7 @@ from harness.traffic import Traffic
 
 SEND_INTERVAL_SECONDS = 0.1
 WARM_UP_SECONDS = 1
+LATENCY_SETTLE_SECONDS = 4
 DRAIN_TIMEOUT_SECONDS = 2
 STALLS_METRIC = "tertulia_peer_stalls_total"
 
@@ -100,6 +101,8 @@ def measure(sandbox, fault, size, seconds):
     if fault == "latency-100ms":
         for proxy in faults.proxies.values():
             proxy.delay = 0.1
+        # The sudden rise stalls connections until the nodes have measured the new round trip. Requests would fail over.
+        time.sleep(LATENCY_SETTLE_SECONDS)
     traffic.start()
     time.sleep(WARM_UP_SECONDS)
 
