@@ -1,16 +1,17 @@
-"""Runs the traffic of two teams through faults and maintenance, and checks that every message is accounted for.
+"""Runs the traffic of three teams through faults and maintenance, and checks that every message is accounted for.
 
 During the warm-up, the cluster grows from three nodes to five and rotates its secret. Three fault-free periods follow.
-Between them, nodes are killed and frozen, a disk fills up, and backups are taken. Every event happens at least once, so a
-short run takes longer than --minutes.
+Between them, workers are deployed and killed, nodes are killed, frozen and moved, copies of a data directory are started, a
+disk fills up, and backups are taken. Every event happens at least once, so a short run takes longer than --minutes.
 
-Exits with 1 if a guarantee is violated, a process crashes, or the cluster gets stuck. A value that grows by more than 20%
-from the first fault-free period to a later one is reported as GROWTH, but does not fail the run.
+Exits with 1 if a guarantee is violated, a process crashes, the cluster gets stuck, or the throughput does not recover. A value
+that grows by more than 20% from the first fault-free period to a later one is reported as GROWTH, but does not fail the run.
 Requires root and `mkfs.ext4`.
 """
 
 import argparse
 import itertools
+import math
 import shutil
 import sys
 import threading
@@ -23,7 +24,9 @@ from harness import ROOT, Sandbox, exit_on_sigterm
 from . import libraries, report
 from .check import Checker
 from .history import FAULT_FREE, History, announce
+from .job_check import JobChecker
 from .operations import Deployment
+from .streams import all_streams
 
 # Shares of the duration. The warm-up of an hour's run outlasts the deduplication windows, during which the store grows.
 WARM_UP = 0.25
@@ -34,9 +37,12 @@ RECOVERY = 0.03
 FAULT = 0.01
 SAMPLES = 720
 EXAMPLES_MAX = 10
+# The traffic of flows.py gets half of the rate, up to this limit. Its clients are threads of this process, some of its queues are
+# slow on purpose, and its history is checked in memory. The bulk queues of streams.py get the rest.
+MIXED_RATE_MAX = 25
 
 
-def run_timeline(deployment, history, seconds):
+def run_timeline(deployment, installation, history, seconds):
     def run_for(share):
         deployment.run_until(time.monotonic() + share * seconds)
 
@@ -50,23 +56,38 @@ def run_timeline(deployment, history, seconds):
     deployment.grow()
     # A rotation restarts every node, so a later one would hide a leak.
     deployment.rotate_secret()
+    # These programs read the CA file only once, and a rotation would have to wait for two deploys of them.
+    deployment.fleet.start(installation)
+    deployment.wait_for_recovery()
     deployment.run_until(warm_up_end)
     run_without_faults()
-    events = itertools.cycle([deployment.kill, deployment.fill_disk, deployment.freeze, deployment.back_up])
+
+    schedule = [
+        deployment.deploy_workers,
+        deployment.kill,
+        deployment.fill_disk,
+        deployment.start_copy,
+        deployment.move,
+        deployment.freeze,
+        deployment.kill_workers,
+        deployment.back_up,
+    ]
+    events = itertools.cycle(schedule)
     for _ in range(2):
         end = time.monotonic() + FAULTS * seconds
         for count, event in enumerate(events, start=1):
             event()
-            if count >= 2 and time.monotonic() >= end:
+            if count >= len(schedule) / 2 and time.monotonic() >= end:
                 break
         run_without_faults()
 
 
-def run(sandbox, history, options):
+def run(sandbox, history, mixed_rate, streams, options):
     seconds = options.minutes * 60
     announce("build the libraries and start the cluster")
-    deployment = Deployment(sandbox, history, options.rate, FAULT * seconds)
-    deployment.start(libraries.install(sandbox), options.backlog)
+    deployment = Deployment(sandbox, history, mixed_rate, streams, options.out / "jobs", FAULT * seconds)
+    installation = libraries.install(sandbox)
+    deployment.start(installation, options.backlog)
     finished = threading.Event()
 
     def sample():
@@ -76,7 +97,7 @@ def run(sandbox, history, options):
 
     deployment.workload.start_thread(sample)
     try:
-        run_timeline(deployment, history, seconds)
+        run_timeline(deployment, installation, history, seconds)
     finally:
         finished.set()
     announce("drain the queues and restore the backups")
@@ -84,13 +105,13 @@ def run(sandbox, history, options):
     deployment.restore_backups()
 
 
-def write_report(checker, violations, directory):
-    lines = [f"{count:10,} {name}" for name, count in checker.summary().items()]
-    measurements = report.Measurements(checker)
-    if len(checker.records["sample"]) > 1:
+def write_report(summary, measurements, violations, directory):
+    lines = [f"{count:10,} {name}" for name, count in summary.items()]
+    if len(measurements.samples.between(-math.inf, math.inf)) > 1:
         (directory / "soak.svg").write_text(report.plot(measurements))
     if len(periods := measurements.fault_free()) > 1:
         lines += ["", "The fault-free periods, and the largest change from the first:", *report.compare(periods)]
+        lines += ["", f"From the first of them to the last, the machine was {measurements.idle_percent():.0f}% idle."]
     for label, found in violations.items():
         lines += ["", f"VIOLATION: {label} ({len(found)})", *(f"  {it}" for it in found[:EXAMPLES_MAX])]
     lines += ["", f"soak: {'failed' if violations else 'passed'}"]
@@ -104,7 +125,9 @@ def main():
     )
     parser.add_argument("binary")
     parser.add_argument("--minutes", type=float, default=60, help="the duration (default: 60)")
-    parser.add_argument("--rate", type=float, default=25, help="new messages per second, in total (default: 25)")
+    parser.add_argument(
+        "--rate", type=float, default=100, help="new messages per second, besides about 8 slow jobs (default: 100)"
+    )
     parser.add_argument(
         "--backlog", type=int, default=5_000, help="messages that wait from the start to the end (default: 5000)"
     )
@@ -113,12 +136,21 @@ def main():
     )
     options = parser.parse_args()
     exit_on_sigterm()
-    options.out.mkdir(parents=True, exist_ok=True)
+
+    mixed_rate = min(options.rate / 2, MIXED_RATE_MAX)
+    streams = all_streams(options.rate - mixed_rate)
+
+    options.out = options.out.resolve()
+    job_logs = options.out / "jobs"
+    job_logs.mkdir(parents=True, exist_ok=True)
+    for log in job_logs.glob("*.jsonl"):
+        log.unlink()
+
     history = History(options.out / "history.jsonl")
     failures = {}
     with Sandbox(options.binary) as sandbox:
         try:
-            run(sandbox, history, options)
+            run(sandbox, history, mixed_rate, streams, options)
         except (Exception, KeyboardInterrupt):
             failures["aborted"] = [traceback.format_exc()]
         records = history.close()
@@ -126,9 +158,16 @@ def main():
             shutil.copy(log, options.out)
         if panics := sandbox.panics():
             failures["panicked"] = panics
+
     checker = Checker(records)
-    violations = failures | checker.violations(is_drained="aborted" not in failures)
-    write_report(checker, violations, options.out)
+    job_checker = JobChecker(streams, records, job_logs)
+    measurements = report.Measurements(checker, job_checker, streams)
+    is_drained = "aborted" not in failures
+    violations = failures | checker.violations(is_drained) | job_checker.violations(is_drained)
+    if low := list(measurements.low_throughput()):
+        violations["low_throughput"] = low
+
+    write_report(checker.summary() | job_checker.summary(), measurements, violations, options.out)
     return 1 if violations else 0
 
 

@@ -5,7 +5,7 @@ import itertools
 import math
 
 from .flows import FLOWS, ORIGINS
-from .history import FAULT_FREE
+from .history import is_node_fault
 
 # Allows for the nodes' estimates of each other's clocks.
 EARLY_TOLERANCE_SECONDS = 0.5
@@ -139,7 +139,7 @@ class Checker:
         start = send["started"]
         end = delivery["at"] + LATE_EFFECT_SECONDS
         return any(
-            it["name"] != FAULT_FREE and it["started"] < end and start < it["finished"] for it in self.records["period"]
+            is_node_fault(it) and it["started"] < end and start < it["finished"] for it in self.records["period"]
         ) or any(it["client"] == "rest" and start < it["at"] < end for it in self.records["error"])
 
     def survived_removal(self):

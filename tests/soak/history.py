@@ -13,7 +13,8 @@
 | error | a client reported an error | client, text, is_expected, at |
 | backup | a backup was restored | started, finished, contents (the keys in each source) |
 | period | a fault-free period, a fault or an operation has ended | name, started, finished |
-| sample | a measurement | memory, disk, cpu_seconds, at |
+| exited | a program of fleet.py has exited | name, pool, signalled, is_killed, at |
+| sample | a measurement | memory, disk, cpu_seconds, harness_cpu_seconds, idle_seconds, machine_seconds, at |
 
 The REST client adds `place` and `id` to its deliveries and acknowledgments: the queue or subscription that it received from, which
 may be a detour of the source, and the message's id there. It holds a lease at least from `at` to `held_until`.
@@ -30,6 +31,14 @@ import zlib
 from datetime import datetime
 
 FAULT_FREE = "fault-free"
+DEPLOY_WORKERS = "deploy the workers"
+KILL_WORKERS = "kill the workers"
+START_COPY = "start a copy"
+
+
+def is_node_fault(period):
+    """Returns whether a period may have disturbed a member of the cluster."""
+    return period["name"] not in (FAULT_FREE, DEPLOY_WORKERS, KILL_WORKERS, START_COPY)
 
 
 def announce(step):

@@ -1,4 +1,4 @@
-"""Compares the fault-free periods of a run, and plots the whole run."""
+"""Compares the fault-free periods of a run, checks their throughput, and plots the whole run."""
 
 import bisect
 import collections
@@ -10,16 +10,25 @@ from harness import MIB
 
 from .flows import CONTINUOUS
 from .history import FAULT_FREE
+from .streams import BATCH, LIMITED
 
 GROWTH_MAX = 0.2
+# In a fault-free period, the bulk queues must reach this share of the rate that their producer offers.
+OFFERED_SHARE_MIN = 0.9
+# The other traffic is lighter and comes in bursts, so it only has to reach this share of its rate in the first period.
+FIRST_SHARE_MIN = 0.5
 PLOT_POINTS = 120
 PANELS = {
     "memory": "Resident memory, MiB",
     "disk": "Disk space of the store, MiB",
     "CPU": "CPU time of all nodes per message sent, ms",
     "latency": "Latency, ms",
+    "throughput": "Messages processed per second",
+    "machine": "Share of the machine's CPU time, %",
 }
-COLORS = ["#3b6ea5", "#d1752b", "#3f9050", "#b8403e", "#8062a8", "#7a5c4f", "#777777"]
+# An increase in these is not a sign of a leak.
+MAY_GROW = ("throughput", "machine")
+COLORS = ["#3b6ea5", "#d1752b", "#3f9050", "#b8403e", "#8062a8", "#7a5c4f", "#777777", "#c45fa5"]
 WIDTH = 1100
 LEFT = 70
 RIGHT = 970
@@ -40,7 +49,7 @@ class Series:
 
 
 class Measurements:
-    def __init__(self, checker):
+    def __init__(self, checker, job_checker, streams):
         self.periods = checker.records["period"]
         self.samples = Series((it["at"], it) for it in checker.records["sample"])
         flows = {flow.target: flow for flow in CONTINUOUS}
@@ -55,6 +64,10 @@ class Measurements:
             if (at := checker.first_handled.get((source, it["key"])))
         )
 
+        self._processed = Series((at, 1) for at in checker.completed.values())
+        self._jobs = job_checker.throughput
+        self._bulk = [stream for stream in streams if stream.pool == BATCH]
+
     def between(self, start, end):
         """Returns the values for an interval, by panel and name."""
         samples = self.samples.between(start, end)
@@ -65,16 +78,63 @@ class Measurements:
                 values[panel, name] = summarize(it[panel][name] for it in samples if name in it[panel]) / MIB
         # The CPU time since the last sample before the interval, so that consecutive intervals leave no gap.
         counters = self.samples.between(-math.inf, start)[-1:] + samples
-        if counters and (count := len(self._sends.between(counters[0]["at"], counters[-1]["at"]))):
-            values["CPU", "per message"] = 1000 * (counters[-1]["cpu_seconds"] - counters[0]["cpu_seconds"]) / count
+        if len(counters) > 1:
+            values |= self._cpu_between(counters[0], counters[-1])
         for name, series in ("send", self._sends), ("delivery", self._deliveries):
             if seconds := sorted(series.between(start, end)):
                 for percentile in 50, 99:
                     values["latency", f"{name} p{percentile}"] = 1000 * seconds[len(seconds) * percentile // 100]
+
+        values["throughput", "mixed"] = len(self._processed.between(start, end)) / (end - start)
+        values["throughput", "at a limit"] = self._job_rate(LIMITED.queue, start, end)
+        values["throughput", "bulk"] = sum(self._job_rate(stream.queue, start, end) for stream in self._bulk)
         return values
 
+    def _job_rate(self, queue, start, end):
+        seconds = range(int(start), max(int(end), int(start) + 1))
+        return sum(self._jobs[queue][second] for second in seconds) / len(seconds)
+
+    def _cpu_between(self, first, last):
+        """Returns the CPU values between two samples. `other` is the libraries' processes, and whatever else runs."""
+        spent = {name: last[name] - first[name] for name in first if name.endswith("_seconds")}
+        shares = {
+            name: 100 * spent[field] / spent["machine_seconds"]
+            for name, field in [("idle", "idle_seconds"), ("nodes", "cpu_seconds"), ("harness", "harness_cpu_seconds")]
+        }
+        shares["other"] = max(0, 100 - sum(shares.values()))
+        values = {("machine", name): share for name, share in shares.items()}
+
+        start = first["at"]
+        end = last["at"]
+        jobs = sum(self._job_rate(queue, start, end) for queue in self._jobs) * (end - start)
+        if count := len(self._sends.between(start, end)) + jobs:
+            values["CPU", "per message"] = 1000 * spent["cpu_seconds"] / count
+        return values
+
+    def _fault_free_intervals(self):
+        return [(it["started"], it["finished"]) for it in self.periods if it["name"] == FAULT_FREE]
+
     def fault_free(self):
-        return [self.between(it["started"], it["finished"]) for it in self.periods if it["name"] == FAULT_FREE]
+        return [self.between(start, end) for start, end in self._fault_free_intervals()]
+
+    def idle_percent(self):
+        """Returns how idle the machine was from the start of the first fault-free period to the end of the last."""
+        intervals = self._fault_free_intervals()
+        return self.between(intervals[0][0], intervals[-1][1]).get(("machine", "idle"), math.nan)
+
+    def low_throughput(self):
+        """Yields the traffic whose throughput is too low in a fault-free period."""
+        for number, (start, end) in enumerate(self._fault_free_intervals(), start=1):
+            for stream in self._bulk:
+                if (rate := self._job_rate(stream.queue, start, end)) < OFFERED_SHARE_MIN * stream.rate:
+                    yield f"period {number}: {stream.queue} processed {rate:.1f} of {stream.rate:.1f} messages a second"
+
+        periods = self.fault_free()
+        for number, period in enumerate(periods[1:], start=2):
+            for name in "mixed", "at a limit":
+                first = periods[0]["throughput", name]
+                if (rate := period["throughput", name]) < FIRST_SHARE_MIN * first:
+                    yield f"period {number}: the throughput ({name}) fell from {first:.1f} to {rate:.1f} a second"
 
 
 def compare(periods):
@@ -84,8 +144,13 @@ def compare(periods):
         yield title
         for name in [name for it, name in periods[0] if it == panel]:
             first, *later = (period.get((panel, name), math.nan) for period in periods)
+            row = f"  {name:<14}" + "".join(f"{value:10.1f}" for value in (first, *later))
+            if panel in MAY_GROW:
+                yield row
+                continue
+
             growth = max(later) / first - 1
-            yield f"  {name:<14}" + "".join(f"{value:10.1f}" for value in (first, *later)) + f"{growth:+9.0%}"
+            yield f"{row}{growth:+9.0%}"
             if growth > GROWTH_MAX:
                 grown.append(f"GROWTH: {panel}, {name}: {growth:+.0%}, from {first:.1f} to {max(later):.1f}")
     yield from grown
@@ -130,7 +195,7 @@ def plot(measurements):
 
 
 def plot_panel(panel, lines, top):
-    highest = max((value for points in lines.values() for _, value in points), default=1)
+    highest = max((value for points in lines.values() for _, value in points), default=0) or 1
     if panel == "latency":
         # A failover is several orders of magnitude slower than a normal request.
         ticks = [10**power for power in range(max(1, math.ceil(math.log10(highest))) + 1)]
