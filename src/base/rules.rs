@@ -183,6 +183,8 @@ pub enum Rule {
     NoDuplicateGrants,
     /// A name is reported as not found only after the acceptors of its record have been queried.
     NotFoundRequiresQuorum,
+    /// A lease from before an outage began or ended is checked with a majority before it is settled.
+    OldLeasesAreCheckedFirst,
     /// The oldest unsettled message of a group is delivered first.
     OldestInGroupFirst,
     /// A replica grants leases to only one attempt of a keyed receive at a time.
@@ -275,6 +277,8 @@ pub enum Rule {
     SendsProbeLowMemory,
     /// A restarted node timestamps no message before it has read another member's clock.
     SendsRequireClusterTime,
+    /// One replica on which a message is settled proves that its lease is lost.
+    SettledMessagesEndLeases,
     /// A message that is skipped because of a lease on other replicas counts as in flight.
     SkippedMessagesCountAsInFlight,
     /// Once a majority has responded without agreeing, a coordinator stops waiting for unresponsive

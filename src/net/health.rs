@@ -5,9 +5,11 @@
 //! reach, and about the links between them. Routing, background work, readiness, the cluster status
 //! and the metrics all read this one view. It is a hint that never affects safety.
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::layout::view::View;
@@ -130,6 +132,9 @@ impl ClusterHealth {
 pub struct HealthTracker {
     local_node: NodeId,
     health: watch::Sender<ClusterHealth>,
+    started_at: Instant,
+    /// When each node last went down or came back, according to any node.
+    changed_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
 }
 
 impl Default for HealthTracker {
@@ -142,7 +147,29 @@ impl Default for HealthTracker {
 impl HealthTracker {
     /// Creates the tracker of a node, without any issues.
     pub fn new(local_node: NodeId) -> Self {
-        Self { local_node, health: watch::Sender::default() }
+        Self {
+            local_node,
+            health: watch::Sender::default(),
+            started_at: Instant::now(),
+            changed_at: Arc::default(),
+        }
+    }
+
+    /// Returns for how long this node has seen none of `nodes` go down or come back.
+    pub fn stable_for(&self, nodes: &[NodeId]) -> Duration {
+        let changed_at = self.changed_at.lock();
+        let latest = nodes.iter().filter_map(|node| changed_at.get(node)).max();
+        latest.unwrap_or(&self.started_at).elapsed()
+    }
+
+    /// Records that an issue has begun or ended, if it makes a node miss requests.
+    fn record_change(&self, reporter: NodeId, issue: HealthIssue) {
+        let node = match issue {
+            HealthIssue::Unreachable(node) => node,
+            HealthIssue::StalledDisk => reporter,
+            _ => return,
+        };
+        self.changed_at.lock().insert(node, Instant::now());
     }
 
     /// Returns the current health. Updates block until the returned guard is dropped.
@@ -178,13 +205,17 @@ impl HealthTracker {
 
         let key = (self.local_node, issue);
         self.health.send_if_modified(|ClusterHealth(issues)| {
-            let was_present = issues.contains_key(&key);
+            if issues.contains_key(&key) == is_present {
+                return false;
+            }
+
+            self.record_change(self.local_node, issue);
             if is_present {
-                issues.entry(key).or_insert_with(Instant::now);
+                issues.insert(key, Instant::now());
             } else {
                 issues.remove(&key);
             }
-            was_present != is_present
+            true
         });
     }
 
@@ -208,12 +239,16 @@ impl HealthTracker {
     /// Replaces the issues of a peer with those that it has reported.
     pub fn set_peer_issues(&self, peer: NodeId, reported: &BTreeSet<HealthIssue>) {
         self.health.send_if_modified(|health| {
-            let has_changed = health.issues_of(peer) != *reported;
+            let previous = health.issues_of(peer);
+            for issue in previous.symmetric_difference(reported) {
+                self.record_change(peer, *issue);
+            }
+
             health.0.retain(|(node, issue), _| *node != peer || reported.contains(issue));
             for issue in reported {
                 health.0.entry((peer, *issue)).or_insert_with(Instant::now);
             }
-            has_changed
+            previous != *reported
         });
     }
 }
@@ -272,6 +307,28 @@ mod tests {
         assert_eq!(serving_nodes(&[(b, Congested(a)), (c, Congested(a))]), [b, c]);
         assert_eq!(serving_nodes(&[(a, Congested(b)), (a, Congested(c))]), [b, c]);
         assert_eq!(serving_nodes(&[(a, Congested(b)), (b, Congested(a))]), [c]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_beginning_and_the_end_of_an_outage_reset_the_stable_time() {
+        let [a, b, c] = NODES;
+        let tracker = HealthTracker::new(a);
+        let is_reset_by = async |change: &dyn Fn()| {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            change();
+            tracker.stable_for(&[a, b]).is_zero()
+        };
+
+        assert!(is_reset_by(&|| tracker.set(Unreachable(b), true)).await);
+        assert!(!is_reset_by(&|| tracker.set(Unreachable(b), true)).await);
+        assert!(is_reset_by(&|| tracker.set(Unreachable(b), false)).await);
+        assert!(!is_reset_by(&|| tracker.set(Congested(b), true)).await);
+        assert!(!is_reset_by(&|| tracker.set(Unreachable(c), true)).await);
+
+        assert!(is_reset_by(&|| tracker.set_peer_issues(c, &[Unreachable(b)].into())).await);
+        assert!(is_reset_by(&|| tracker.set_peer_issues(c, &[].into())).await);
+        assert!(is_reset_by(&|| tracker.set_peer_issues(b, &[StalledDisk].into())).await);
+        assert!(!is_reset_by(&|| tracker.set_peer_issues(c, &[StalledDisk].into())).await);
     }
 
     #[tokio::test(start_paused = true)]

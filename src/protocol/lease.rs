@@ -572,7 +572,7 @@ fn decide_already_settled(last: Option<&Attempt>, item: &SettleItem, now_ms: u64
             SettleVote::Abstained
         }
         action if is_ack(action) => SettleVote::Accepted,
-        _ => SettleVote::LeaseLost,
+        _ => SettleVote::Gone,
     }
 }
 
@@ -796,10 +796,7 @@ mod tests {
             SettleAction::Extend { duration_ms: 1 },
             SettleAction::Release { outcome: ReleaseOutcome::Failed, delay_ms: None },
         ] {
-            assert_eq!(
-                decide_settle(None, false, true, &item(X, 5, action), 0),
-                SettleVote::LeaseLost
-            );
+            assert_eq!(decide_settle(None, false, true, &item(X, 5, action), 0), SettleVote::Gone);
         }
     }
 

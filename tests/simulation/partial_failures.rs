@@ -15,6 +15,7 @@ mod receives;
 mod reconfiguration;
 mod replay;
 mod schedules;
+mod settlements;
 mod suspensions;
 mod transfers;
 mod waiting;

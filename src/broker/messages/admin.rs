@@ -304,7 +304,7 @@ fn reconstruct_receipt(info: &SourceInfo, lease: &Attempt) -> Receipt {
         // Treat the lease as expired, so that a majority is queried before any write
         // (AckRequiresCurrentLease).
         expires_ms: 0,
-        started_ms: None,
+        started_ms: 0,
     }
 }
 

@@ -353,7 +353,7 @@ impl ConsumerState {
         let wall_ms = ctx.clock.wall_ms();
         let to_job = |lease: &PushedLease| {
             let age_ms = now_ms.saturating_sub(lease.pushed_at_ms);
-            let job = lease.receipt.to_job(wall_ms.saturating_sub(age_ms));
+            let job = Job { started_ms: wall_ms.saturating_sub(age_ms), ..lease.receipt.to_job() };
             (age_ms >= LONG_JOB_MS && lease.receipt.belongs_to(&info)).then_some(job)
         };
         let jobs: Vec<Job> = self

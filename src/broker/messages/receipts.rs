@@ -35,9 +35,8 @@ pub struct Receipt {
     /// The original expiry time of the lease (wall clock, ms). This is only a hint; the replicas
     /// decide.
     pub expires_ms: u64,
-    /// For a named worker, the time of the delivery (wall clock, ms), so that any node can tell the
-    /// age of its job.
-    pub started_ms: Option<u64>,
+    /// The time of the delivery (wall clock, ms), so that any node can tell the age of the lease.
+    pub started_ms: u64,
 }
 
 impl Receipt {
@@ -52,24 +51,12 @@ impl Receipt {
         postcard::from_bytes(&cipher.decrypt(text)?).ok()
     }
 
-    /// Returns the job for a receipt of the given source. It starts at `now_ms` if the receipt lacks
-    /// the time of its delivery.
-    pub(super) fn decrypt_job(
-        cipher: &ReceiptCipher,
-        text: &str,
-        info: &SourceInfo,
-        now_ms: u64,
-    ) -> Option<Job> {
-        let receipt = Self::decrypt(cipher, text).filter(|it| it.belongs_to(info))?;
-        Some(receipt.to_job(receipt.started_ms.unwrap_or(now_ms)))
-    }
-
     pub(super) fn belongs_to(&self, info: &SourceInfo) -> bool {
         self.generation == info.stream.generation && self.reader == info.reader
     }
 
-    pub(super) fn to_job(self, started_ms: u64) -> Job {
-        Job { lease: self.to_settle_item(SettleAction::Ack), started_ms }
+    pub(super) fn to_job(self) -> Job {
+        Job { lease: self.to_settle_item(SettleAction::Ack), started_ms: self.started_ms }
     }
 
     /// Builds the replica request that settles the message.

@@ -491,17 +491,17 @@ impl Receiver {
         let count = deliveries.len() as u64;
         self.counters.messages_received.increment(count);
         self.counters.leases.increment(count);
-        let started_ms = match handover {
-            Handover::Lease => self.record_jobs(caller, info, &deliveries),
-            Handover::Ack | Handover::Expire => None,
-        };
+
+        let wall_ms = self.ctx.clock.wall_ms();
+        if handover == Handover::Lease {
+            self.record_jobs(caller, info, &deliveries, wall_ms);
+        }
 
         let shared = DeliveryContext {
             info,
             address: fingerprint(&info.address),
             boottime_ms: self.ctx.clock.boottime_ms(),
-            wall_ms: self.ctx.clock.wall_ms(),
-            started_ms,
+            wall_ms,
             receipts: (!auto_ack).then_some(&*self.receipts),
             memory,
         };
@@ -560,22 +560,21 @@ impl Receiver {
         total
     }
 
-    /// If the caller is a named worker, records its new jobs and returns their start time.
+    /// If the caller is a named worker, records its new jobs.
     fn record_jobs(
         &self,
         caller: &Caller,
         info: &SourceInfo,
         deliveries: &[Delivery],
-    ) -> Option<u64> {
-        let worker = self.sources.worker(caller, info)?;
-        let started_ms = self.ctx.clock.wall_ms();
+        started_ms: u64,
+    ) {
+        let Some(worker) = self.sources.worker(caller, info) else { return };
         let to_job = |delivery: &Delivery| Job {
             lease: delivery.lease.to_settle_item(SettleAction::Ack),
             started_ms,
         };
         let jobs: Vec<Job> = deliveries.iter().map(to_job).collect();
         worker.record(Activity::Received(&jobs));
-        Some(started_ms)
     }
 }
 
@@ -587,8 +586,6 @@ struct DeliveryContext<'a> {
     /// The time of the response on both clocks.
     boottime_ms: u64,
     wall_ms: u64,
-    /// See [`Receipt::started_ms`].
-    started_ms: Option<u64>,
     /// `None` if the messages are already acked.
     receipts: Option<&'a ReceiptCipher>,
     memory: Option<Arc<Reservation>>,
@@ -649,7 +646,7 @@ impl DeliveryContext<'_> {
             receive_count: lease.receive_count,
             failure_count: lease.failure_count,
             expires_ms,
-            started_ms: self.started_ms,
+            started_ms: self.wall_ms,
         }
     }
 }

@@ -136,8 +136,8 @@ struct PendingSettlements {
     settlements: Vec<Settlement>,
     /// For each settlement, its receipt, or its status if the receipt is unusable.
     receipts: Vec<Result<Receipt, SettleStatus>>,
-    /// The items that still have to be sent, each with the index of its settlement. The lease of a
-    /// late item has expired.
+    /// The items that still have to be sent, each with the index of its settlement. A late item
+    /// [needs a check](Settler::needs_check).
     on_time: Vec<(usize, SettleItem)>,
     late: Vec<(usize, SettleItem)>,
     results: PerMessage<Option<SettleOutcome>>,
@@ -357,12 +357,13 @@ impl Settler {
 
         let started_ms = self.ctx.clock.boottime_ms();
         let now_ms = self.ctx.clock.wall_ms();
+        let needs_check = self.needs_check(&info, &settlements, now_ms);
         let mut on_time = Vec::with_capacity(receipts.len());
         let mut late = Vec::new();
         for (i, receipt) in receipts.iter().enumerate() {
             if let Ok(receipt) = receipt {
                 let item = to_settle_item(receipt, settlements[i].action);
-                let batch = if receipt.expires_ms > now_ms { &mut on_time } else { &mut late };
+                let batch = if needs_check(receipt) { &mut late } else { &mut on_time };
                 batch.push((i, item));
             }
         }
@@ -381,6 +382,33 @@ impl Settler {
             started_ms,
             worker,
         })
+    }
+
+    /// Returns a test of whether a majority must confirm a lease before any replica records its
+    /// settlement (AckRequiresCurrentLease).
+    fn needs_check(
+        &self,
+        info: &SourceInfo,
+        settlements: &[Settlement],
+        now_ms: u64,
+    ) -> impl Fn(&Receipt) -> bool + use<> {
+        // A silent replica may record what the others reject, so only a check can report a lost
+        // lease (G7). Acks are too frequent for that, and rarely rejected.
+        let has_silent_replica = settlements.iter().any(|it| it.action != Action::Ack)
+            && self.coordinator.is_missing_a_replica(&info.stream);
+
+        // A replica may have missed the end of an older lease (OldLeasesAreCheckedFirst).
+        let stable_since_ms = if rule_on(Rule::OldLeasesAreCheckedFirst) {
+            now_ms.saturating_sub(self.coordinator.replicas_stable_ms(&info.stream))
+        } else {
+            0
+        };
+
+        move |receipt| {
+            has_silent_replica
+                || receipt.expires_ms <= now_ms
+                || receipt.started_ms < stable_since_ms
+        }
     }
 
     async fn run_settlements(&self, pending: &mut PendingSettlements) {
@@ -446,22 +474,13 @@ impl Settler {
     /// Records which jobs of a named worker have ended, and which are still running.
     fn update_jobs(&self, pending: &PendingSettlements) {
         let Some(worker) = &pending.worker else { return };
-        let now_ms = self.ctx.clock.wall_ms();
 
         let mut running = Vec::new();
         let mut ended = Vec::new();
-        for (i, Settlement { receipt: text, action, .. }) in pending.settlements.iter().enumerate()
-        {
+        for (i, Settlement { action, .. }) in pending.settlements.iter().enumerate() {
             let Ok(receipt) = &pending.receipts[i] else { continue };
             match (pending.results[i], action.extension_ms()) {
-                (Some(SettleOutcome::Done), Some(1..)) => {
-                    running.extend(Receipt::decrypt_job(
-                        &self.receipts,
-                        text,
-                        &pending.info,
-                        now_ms,
-                    ));
-                }
+                (Some(SettleOutcome::Done), Some(1..)) => running.push(receipt.to_job()),
                 (Some(SettleOutcome::Done | SettleOutcome::Lost), _) => {
                     // The item only identifies the lease, so its action does not matter.
                     ended.push(receipt.to_settle_item(SettleAction::Ack));

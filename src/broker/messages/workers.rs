@@ -141,9 +141,10 @@ impl Workers {
     ) -> BrokerResult<usize> {
         let info = self.sources.resolve_source(caller, source, Permission::Receive).await?;
         let Some(worker) = self.sources.worker(caller, &info) else { return Ok(0) };
-        let now_ms = self.ctx.clock.wall_ms();
-        let to_job = |text: &String| Receipt::decrypt_job(&self.receipts, text, &info, now_ms);
-        let jobs: Vec<Job> = receipts.iter().filter_map(to_job).collect();
+
+        let receipts = receipts.iter().filter_map(|text| Receipt::decrypt(&self.receipts, text));
+        let jobs: Vec<Job> =
+            receipts.filter(|it| it.belongs_to(&info)).map(Receipt::to_job).collect();
         worker.record(Activity::Running(&jobs));
         Ok(jobs.len())
     }

@@ -154,5 +154,11 @@ pub enum SettleVote {
     Abstained,
     /// The replica abstains on an acknowledgment, because it does not know the message. It has
     /// either not received it yet, or forgotten it (ForgottenMessagesAreSettled).
-    Missing,
+    Missing {
+        /// Whether it may have been moved after the lease (MovesInvalidateOldLeases).
+        may_have_moved: bool,
+    },
+    /// Like [`Self::LeaseLost`], but the message is settled on this replica, so no other vote can
+    /// save the lease (SettledMessagesEndLeases).
+    Gone,
 }

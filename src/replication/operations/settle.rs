@@ -105,10 +105,6 @@ impl Settlements {
         let stream = &*current;
 
         if items.iter().any(|it| !matches!(it.action, SettleAction::Ack | SettleAction::Remove)) {
-            // A silent replica may record what the others reject, so only a check can then report
-            // a lost lease (G7).
-            let needs_check = self.ctx.coordinator.is_missing_a_replica(stream);
-            let timing = if needs_check { Timing::Late } else { timing };
             return self.settle_once(stream, reader, items, timing, reasons).await;
         }
 

@@ -70,6 +70,18 @@ impl Coordinator {
         !is_available(node) && stream.view.replicas().into_iter().any(is_available)
     }
 
+    /// Returns for how many ms no replica of a stream has gone down or come back. A sole replica
+    /// misses nothing, so it always counts as stable.
+    pub fn replicas_stable_ms(&self, stream: &StreamRef) -> u64 {
+        let replicas = stream.view.borrowed_replicas();
+        if replicas.len() == 1 {
+            return u64::MAX;
+        }
+
+        let stable_for = self.deps.peers.health().stable_for(&replicas);
+        u64::try_from(stable_for.as_millis()).unwrap_or(u64::MAX)
+    }
+
     /// Returns whether this node has a quorum for a stream, but cannot use all of its replicas.
     pub fn is_missing_a_replica(&self, stream: &StreamRef) -> bool {
         let local_node = self.deps.replica.node();

@@ -30,8 +30,6 @@ smoke_tests! {
         check_rule(3, race_late_extensions, Rule::LimitedLeasesAreNotRevived, "stalled");
     orphaned_grants_do_not_block_acks:
         check_rule(3, ack_beside_orphans, Rule::UndeliverableLeasesDoNotBlockAcks, "G19");
-    forgotten_message_is_settled_like_any_other:
-        check_rule(3, settle_forgotten_messages, Rule::ForgottenMessagesAreSettled, "unknown");
     coalesced_receives_keep_their_keys:
         check_rule(3, retry_coalesced_receives, Rule::KeyedReceivesAreNotMerged, "the retries got");
     group_waits_for_an_ack_in_a_round_of_its_own:
@@ -291,54 +289,6 @@ async fn ack_beside_orphans(script: Rc<Script>) -> TestResult {
     }
     assert!(lease(&script, a, json!({})).await?.is_empty());
     Ok(())
-}
-
-/// Of three leased messages with keys, one is acknowledged, one is purged and one is dead-lettered
-/// under a later lease. Their holder settles them after the replicas have forgotten their keys.
-async fn settle_forgotten_messages(script: Rc<Script>) -> TestResult {
-    script.put(0, "/queues/dead", json!({})).await?;
-    let settings =
-        json!({ "lease_seconds": 600, "dedup_window_seconds": 1, "dead_letter_queue": "dead" });
-    let messages = ["moved", "acked", "purged"].map(|it| json!({ "body": it, "dedup_id": it }));
-    let [a, b, c] = prepare(&script, settings, json!(messages)).await?;
-    let settle = async |node, request: Value| -> TestResult<Vec<Value>> {
-        let response = script.post(node, &format!("{QUEUE}/settlements"), request).await?;
-        Ok(response["results"].as_array().unwrap().iter().map(|it| it["status"].clone()).collect())
-    };
-    let receipt = async |request| -> TestResult<Value> {
-        Ok(lease(&script, a, request).await?[0]["receipt"].clone())
-    };
-
-    let moved = receipt(json!({ "lease_seconds": 1 })).await?;
-    let acked = receipt(json!({})).await?;
-    let purged = receipt(json!({})).await?;
-    let later = receipt(json!({ "wait_seconds": 10 })).await?;
-    let poison = json!([{ "receipt": later, "outcome": "poison" }]);
-    assert_eq!(settle(a, json!({ "ack": [acked], "release": poison })).await?, ["done"; 2]);
-    sleep(WARM_UP).await;
-    assert_eq!(script.receive(a, "/queues/dead").await?, ["moved"]);
-    script.call(a, Method::DELETE, &format!("{QUEUE}/messages"), None, None).await?;
-    sleep(Duration::from_secs(60)).await;
-
-    let request = json!({
-        "ack": [acked, purged, moved],
-        "extend": [{ "receipt": purged, "lease_seconds": 600 }],
-        "release": [{ "receipt": purged }],
-    });
-    let check = async |node| match settle(node, request.clone()).await? {
-        statuses if statuses == ["done", "done", "lost", "lost", "lost"] => Ok(()),
-        statuses => Err(format!("n{node} returned {statuses:?}")),
-    };
-    check(b).await?;
-
-    keep_only_down(&script, c).await;
-    check(b).await?;
-
-    script.heal().await;
-    sleep(5 * WARM_UP).await;
-    script.inject(vec![Fault::Freeze { node: a, ms: UNTIL_HEALED_MS }]).await;
-    sleep(5 * WARM_UP).await;
-    check(c).await
 }
 
 /// Keyed receives arrive at C together, and are retried through B after the dispatcher has crashed.

@@ -160,7 +160,8 @@ fn replica_rejects_message_matched_against_newer_subscriptions() {
     let changes = c.stream.merge_subscriptions(&set, &|_| rules(), 0);
     c.commit(changes);
     let items = a.receive_as(SUB, 9, 1_000, 1);
-    assert_eq!(c.settle_as(SUB, items[0], SettleAction::Ack, 2), SettleVote::Missing);
+    let vote = c.settle_as(SUB, items[0], SettleAction::Ack, 2);
+    assert_eq!(vote, SettleVote::Missing { may_have_moved: false });
     assert!(!c.stream.is_known(dot));
 }
 

@@ -35,6 +35,10 @@ pub(super) struct SettleTally {
     loss_reports: Tally,
     /// The replicas that do not know the message of an acknowledgment.
     missing_on: BTreeSet<NodeId>,
+    /// Whether one of those may have moved it.
+    may_have_moved: bool,
+    /// Whether a replica has rejected the settlement because the message is settled.
+    is_gone: bool,
     error: Option<ReplicaError>,
     check_only: bool,
     /// Whether a replica is not in the view of this round.
@@ -51,6 +55,8 @@ impl SettleTally {
             tally: Tally::new(view.clone()),
             loss_reports: Tally::new(view.clone()),
             missing_on: BTreeSet::new(),
+            may_have_moved: false,
+            is_gone: false,
             error: None,
             check_only,
             has_view_mismatch: false,
@@ -63,16 +69,20 @@ impl SettleTally {
         match vote {
             SettleVote::Accepted => self.tally.record_yes(node),
             // The replica votes in this view, and has moved on since it recorded the settlement.
-            SettleVote::LeaseLost if self.ended_on.contains(&node) => self.tally.record_yes(node),
-            SettleVote::LeaseLost => {
+            SettleVote::LeaseLost | SettleVote::Gone if self.ended_on.contains(&node) => {
+                self.tally.record_yes(node);
+            }
+            SettleVote::LeaseLost | SettleVote::Gone => {
+                self.is_gone |= vote == SettleVote::Gone && rule_on(Rule::SettledMessagesEndLeases);
                 self.tally.record_no(node);
                 self.loss_reports.record_yes(node);
             }
             // The replica may accept a retry.
             SettleVote::Abstained => self.tally.record_lost(node),
-            SettleVote::Missing => {
+            SettleVote::Missing { may_have_moved } => {
                 self.tally.record_lost(node);
                 self.missing_on.insert(node);
+                self.may_have_moved |= may_have_moved;
             }
         }
     }
@@ -142,11 +152,13 @@ impl SettleTally {
             return SettleOutcome::Lost;
         }
         if self.is_forgotten() {
-            return SettleOutcome::Done;
+            return if self.may_have_moved { SettleOutcome::Lost } else { SettleOutcome::Done };
         }
 
         match self.tally.outcome() {
             Some(QuorumOutcome::Done) => SettleOutcome::Done,
+            // In any other round, a replica may have recorded the settlement (G7).
+            Some(_) if self.check_only && self.is_gone => SettleOutcome::Lost,
             Some(QuorumOutcome::NotStored) if self.loss_reports.has_quorum() => SettleOutcome::Lost,
             Some(QuorumOutcome::NotStored) => {
                 SettleOutcome::Rejected(self.error.unwrap_or(ReplicaError::Overloaded))
@@ -159,7 +171,7 @@ impl SettleTally {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use SettleVote::{Abstained, Accepted, LeaseLost, Missing};
+    use SettleVote::{Abstained, Accepted, Gone, LeaseLost, Missing};
     use tertulia_protocol::layout::view::ViewId;
 
     /// Returns the outcome of rounds on three replicas. One without a vote is in another view.
@@ -190,32 +202,52 @@ mod tests {
         assert_eq!(ack([Some(LeaseLost), Some(LeaseLost), None]), SettleOutcome::Lost);
     }
 
-    #[test]
-    fn ack_is_done_once_a_majority_does_not_know_the_message() {
+    /// Asserts the outcome of one round, in every rotation of its responses. An `Err` is a replica
+    /// that does not vote.
+    fn assert_round(
+        check_only: bool,
+        mut votes: [Result<SettleVote, CallError>; 3],
+        expected: SettleOutcome,
+    ) {
         let view = View::new(ViewId::NONE, vec![(0..3).map(NodeId).collect()]);
-        let vote = |vote| Ok(Response::Settled(vec![vote]));
-        let outcome = |responses: &[Result<Response, CallError>; 3]| {
-            let mut tallies = Tallies::new(1, SettleTally::new(&view, false));
-            for (node, response) in view.replicas().into_iter().zip(responses) {
+
+        for _ in 0..votes.len() {
+            let mut tallies = Tallies::new(1, SettleTally::new(&view, check_only));
+            for (node, vote) in view.replicas().into_iter().zip(votes) {
                 if !tallies.get(0).is_round_over(&view) {
-                    record(&mut tallies, node, response);
+                    record(&mut tallies, node, &vote.map(|it| Response::Settled(vec![it])));
                 }
             }
-            tallies.get(0).outcome()
-        };
 
-        for (mut responses, expected) in [
-            ([vote(Missing), vote(Missing), vote(Accepted)], SettleOutcome::Done),
-            ([vote(Missing), vote(Missing), Err(CallError::NotSent)], SettleOutcome::Done),
-            ([vote(Missing), vote(Missing), Err(CallError::Lost)], SettleOutcome::Done),
-            ([vote(Missing), vote(Accepted), Err(CallError::NotSent)], SettleOutcome::Unknown),
-            ([vote(Missing), vote(Abstained), vote(Abstained)], SettleOutcome::Unknown),
-        ] {
-            for _ in 0..responses.len() {
-                assert_eq!(outcome(&responses), expected, "{responses:?}");
-                responses.rotate_left(1);
-            }
+            assert_eq!(tallies.get(0).outcome(), expected, "{votes:?}");
+            votes.rotate_left(1);
         }
+    }
+
+    #[test]
+    fn ack_is_decided_once_a_majority_does_not_know_the_message() {
+        let missing = Ok(Missing { may_have_moved: false });
+        let moved = Ok(Missing { may_have_moved: true });
+        let down = Err(CallError::NotSent);
+
+        assert_round(false, [missing, missing, Ok(Accepted)], SettleOutcome::Done);
+        assert_round(false, [missing, missing, down], SettleOutcome::Done);
+        assert_round(false, [missing, missing, Err(CallError::Lost)], SettleOutcome::Done);
+        assert_round(false, [missing, moved, down], SettleOutcome::Lost);
+        assert_round(false, [missing, moved, moved], SettleOutcome::Lost);
+
+        assert_round(false, [missing, Ok(Accepted), down], SettleOutcome::Unknown);
+        assert_round(false, [missing, Ok(Abstained), Ok(Abstained)], SettleOutcome::Unknown);
+    }
+
+    /// Covers G7.
+    #[test]
+    fn settled_message_ends_a_lease_only_in_a_check() {
+        let down = Err(CallError::NotSent);
+
+        assert_round(true, [Ok(Gone), Ok(Accepted), down], SettleOutcome::Lost);
+        assert_round(true, [Ok(LeaseLost), Ok(Accepted), down], SettleOutcome::Unknown);
+        assert_round(false, [Ok(Gone), Ok(Accepted), down], SettleOutcome::Unknown);
     }
 
     /// Covers G7.

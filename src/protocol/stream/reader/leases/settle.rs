@@ -58,16 +58,18 @@ impl ReaderRef<'_> {
         }
 
         if item.action == SettleAction::Ack && self.tombstones.may_have_moved_after(item) {
-            return SettleVote::LeaseLost;
+            return SettleVote::Gone;
         }
         decide_settle(self.tombstones.last_lease(dot), false, true, item, now_ms)
     }
 
-    /// Votes on a message that this replica has not received yet, or has forgotten. It rejects what
-    /// it would reject for a settled message, and abstains on the rest (KeyedAckRequiresMessage).
+    /// Votes on a message that this replica has not received yet, or has forgotten. It cannot
+    /// settle that (KeyedAckRequiresMessage), and has no lease on it to extend or release.
     fn vote_without_message(&self, item: &SettleItem) -> SettleVote {
         match item.action {
-            SettleAction::Ack if !self.tombstones.may_have_moved_after(item) => SettleVote::Missing,
+            SettleAction::Ack => {
+                SettleVote::Missing { may_have_moved: self.tombstones.may_have_moved_after(item) }
+            }
             SettleAction::Remove | SettleAction::Pin(_) => SettleVote::Abstained,
             _ => SettleVote::LeaseLost,
         }

@@ -53,10 +53,7 @@ fn new_replica_rejects_ack_of_lease_before_move() {
     let changes = new.stream.merge_idle_snapshot(&idle).unwrap();
     new.commit(changes);
     new.restart(Incarnation(2), now_ms);
-    assert_eq!(
-        new.settle(cluster.leases[0].item, SettleAction::Ack, now_ms),
-        SettleVote::LeaseLost
-    );
+    assert_eq!(new.settle(cluster.leases[0].item, SettleAction::Ack, now_ms), SettleVote::Gone);
 }
 
 #[test]
@@ -70,10 +67,7 @@ fn old_leases_stay_rejected_after_tombstone_removal() {
     replica.settle(lease, SettleAction::Ack, now_ms + 2 * LEASE_MS);
     assert_eq!(replica.attempts.len(), 1, "the first tombstone should have been removed");
     replica.restart(Incarnation(2), now_ms);
-    assert_eq!(
-        replica.settle(cluster.leases[0].item, SettleAction::Ack, now_ms),
-        SettleVote::LeaseLost
-    );
+    assert_eq!(replica.settle(cluster.leases[0].item, SettleAction::Ack, now_ms), SettleVote::Gone);
 }
 
 #[test]
