@@ -280,7 +280,7 @@ class Deployment:
             self._outdated_copy = self._copy(copy)
 
         with self._event(START_COPY):
-            self._expect_refusal(copy, f"is already running at {node.peer_address}")
+            self._expect_rejection(copy, f"is already running at {node.peer_address}")
 
     def _copy(self, original):
         """Returns a stopped node at a spare address, with a copy of the data directory and the settings of `original`."""
@@ -295,7 +295,7 @@ class Deployment:
         )
         return copy
 
-    def _expect_refusal(self, copy, reason):
+    def _expect_rejection(self, copy, reason):
         """G36: a copy serves no request, changes nothing in the cluster, and exits."""
 
         def has_exited():
@@ -329,7 +329,7 @@ class Deployment:
 
         with self._event(f"move {node.name}"):
             self._stop_node(node)
-            self._expect_refusal(self._outdated_copy, "outdated")
+            self._expect_rejection(self._outdated_copy, "outdated")
 
             node.settings |= {"CLUSTER__LISTEN": new, "CLUSTER__ADVERTISE": new}
             for other in self.nodes:
