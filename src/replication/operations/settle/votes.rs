@@ -37,8 +37,8 @@ pub(super) struct SettleTally {
     missing_on: BTreeSet<NodeId>,
     /// Whether one of those may have moved it.
     may_have_moved: bool,
-    /// Whether a replica has rejected the settlement because the message is settled.
-    is_gone: bool,
+    /// The replicas that reject the settlement because the message is settled.
+    gone_on: BTreeSet<NodeId>,
     error: Option<ReplicaError>,
     check_only: bool,
     /// Whether a replica is not in the view of this round.
@@ -56,7 +56,7 @@ impl SettleTally {
             loss_reports: Tally::new(view.clone()),
             missing_on: BTreeSet::new(),
             may_have_moved: false,
-            is_gone: false,
+            gone_on: BTreeSet::new(),
             error: None,
             check_only,
             has_view_mismatch: false,
@@ -73,7 +73,7 @@ impl SettleTally {
                 self.tally.record_yes(node);
             }
             SettleVote::LeaseLost | SettleVote::Gone => {
-                self.is_gone |= vote == SettleVote::Gone && rule_on(Rule::SettledMessagesEndLeases);
+                self.gone_on.extend((vote == SettleVote::Gone).then_some(node));
                 self.tally.record_no(node);
                 self.loss_reports.record_yes(node);
             }
@@ -113,6 +113,15 @@ impl SettleTally {
         !self.missing_on.is_empty()
             && is_quorum(self.tally.view(), &self.missing_on)
             && rule_on(Rule::ForgottenMessagesAreSettled)
+    }
+
+    /// Returns whether the message is settled, and this round has had no effect on it
+    /// (SettledMessagesEndLeases). A check never has one. What a replica records in another round has
+    /// none if a majority had already settled the message (G7).
+    fn is_gone(&self) -> bool {
+        !self.gone_on.is_empty()
+            && (self.check_only || is_quorum(self.tally.view(), &self.gone_on))
+            && rule_on(Rule::SettledMessagesEndLeases)
     }
 
     fn is_decided(&self) -> bool {
@@ -157,8 +166,7 @@ impl SettleTally {
 
         match self.tally.outcome() {
             Some(QuorumOutcome::Done) => SettleOutcome::Done,
-            // In any other round, a replica may have recorded the settlement (G7).
-            Some(_) if self.check_only && self.is_gone => SettleOutcome::Lost,
+            Some(_) if self.is_gone() => SettleOutcome::Lost,
             Some(QuorumOutcome::NotStored) if self.loss_reports.has_quorum() => SettleOutcome::Lost,
             Some(QuorumOutcome::NotStored) => {
                 SettleOutcome::Rejected(self.error.unwrap_or(ReplicaError::Overloaded))
@@ -242,12 +250,14 @@ mod tests {
 
     /// Covers G7.
     #[test]
-    fn settled_message_ends_a_lease_only_in_a_check() {
+    fn settled_message_ends_a_lease_only_if_the_round_had_no_effect() {
         let down = Err(CallError::NotSent);
 
         assert_round(true, [Ok(Gone), Ok(Accepted), down], SettleOutcome::Lost);
         assert_round(true, [Ok(LeaseLost), Ok(Accepted), down], SettleOutcome::Unknown);
         assert_round(false, [Ok(Gone), Ok(Accepted), down], SettleOutcome::Unknown);
+        assert_round(false, [Ok(Gone), Ok(Accepted), Ok(LeaseLost)], SettleOutcome::Unknown);
+        assert_round(false, [Ok(Gone), Ok(Gone), Ok(Accepted)], SettleOutcome::Lost);
     }
 
     /// Covers G7.
