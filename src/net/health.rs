@@ -3,13 +3,13 @@
 //! Each node reports its own [`HealthIssue`]s to every peer that is connected to it, and reports
 //! again whenever they change. A node therefore knows about the disks of the nodes that it can
 //! reach, and about the links between them. Routing, background work, readiness, the cluster status
-//! and the metrics all read this one view. It is a hint that never affects safety.
+//! and the metrics all read this one view. It also decides which leases are checked before they are
+//! settled (OldLeasesAreCheckedFirst). A wrong view may delay a request or leave its outcome
+//! unknown, but never replaces a quorum.
 
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::layout::view::View;
@@ -52,19 +52,25 @@ pub enum DialCause {
     OtherAddress(SocketAddr),
 }
 
-/// The known issues of all nodes, each with the time at which this node learned of it.
+/// The known issues of all nodes.
 #[derive(Clone, Debug, Default)]
-pub struct ClusterHealth(BTreeMap<(NodeId, HealthIssue), Instant>);
+pub struct ClusterHealth {
+    /// When this node learned of each issue, by the node that reported it.
+    issues: BTreeMap<(NodeId, HealthIssue), Instant>,
+    /// When each node last went down or came back, according to any node. There is at most one
+    /// entry for each node that has been a member since this process started.
+    changed_at: BTreeMap<NodeId, Instant>,
+}
 
 impl ClusterHealth {
     /// Returns whether a node has reported an issue.
     pub fn has(&self, node: NodeId, issue: HealthIssue) -> bool {
-        self.0.contains_key(&(node, issue))
+        self.issues.contains_key(&(node, issue))
     }
 
     /// Returns all issues, ordered by the node that reported them.
     pub fn issues(&self) -> impl Iterator<Item = (NodeId, HealthIssue)> + '_ {
-        self.0.keys().copied()
+        self.issues.keys().copied()
     }
 
     /// Returns why `from` cannot connect to `to`, if it has reported that.
@@ -77,9 +83,9 @@ impl ClusterHealth {
 
     /// Returns the issues that have lasted for at least `duration`.
     pub fn lasting(&self, duration: Duration) -> Self {
-        let mut issues = self.0.clone();
+        let mut issues = self.issues.clone();
         issues.retain(|_, since| since.elapsed() >= duration);
-        Self(issues)
+        Self { issues, changed_at: BTreeMap::new() }
     }
 
     /// Returns whether `from` can expect `to` to vote on its requests.
@@ -95,7 +101,7 @@ impl ClusterHealth {
                 || (self.can_call(node, *other)
                     && !self.has(*other, HealthIssue::Unreachable(node)))
         };
-        self.0.is_empty()
+        self.issues.is_empty()
             || is_quorum(view, &view.replicas().into_iter().filter(is_connected).collect())
     }
 
@@ -125,6 +131,29 @@ impl ClusterHealth {
     pub fn issues_of(&self, node: NodeId) -> BTreeSet<HealthIssue> {
         self.issues().filter(|(reporter, _)| *reporter == node).map(|(_, issue)| issue).collect()
     }
+
+    /// Records whether a node has an issue, and returns whether that is news.
+    fn set(&mut self, reporter: NodeId, issue: HealthIssue, is_present: bool) -> bool {
+        if self.has(reporter, issue) == is_present {
+            return false;
+        }
+
+        let now = Instant::now();
+        if is_present {
+            self.issues.insert((reporter, issue), now);
+        } else {
+            self.issues.remove(&(reporter, issue));
+        }
+
+        // Only these issues make a node miss requests.
+        let absent_node = match issue {
+            HealthIssue::Unreachable(node) => Some(node),
+            HealthIssue::StalledDisk => Some(reporter),
+            _ => None,
+        };
+        self.changed_at.extend(absent_node.map(|node| (node, now)));
+        true
+    }
 }
 
 /// The shared handle through which a node updates and observes its [`ClusterHealth`].
@@ -133,8 +162,6 @@ pub struct HealthTracker {
     local_node: NodeId,
     health: watch::Sender<ClusterHealth>,
     started_at: Instant,
-    /// When each node last went down or came back, according to any node.
-    changed_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
 }
 
 impl Default for HealthTracker {
@@ -147,29 +174,14 @@ impl Default for HealthTracker {
 impl HealthTracker {
     /// Creates the tracker of a node, without any issues.
     pub fn new(local_node: NodeId) -> Self {
-        Self {
-            local_node,
-            health: watch::Sender::default(),
-            started_at: Instant::now(),
-            changed_at: Arc::default(),
-        }
+        Self { local_node, health: watch::Sender::default(), started_at: Instant::now() }
     }
 
     /// Returns for how long this node has seen none of `nodes` go down or come back.
     pub fn stable_for(&self, nodes: &[NodeId]) -> Duration {
-        let changed_at = self.changed_at.lock();
-        let latest = nodes.iter().filter_map(|node| changed_at.get(node)).max();
+        let health = self.current();
+        let latest = nodes.iter().filter_map(|node| health.changed_at.get(node)).max();
         latest.unwrap_or(&self.started_at).elapsed()
-    }
-
-    /// Records that an issue has begun or ended, if it makes a node miss requests.
-    fn record_change(&self, reporter: NodeId, issue: HealthIssue) {
-        let node = match issue {
-            HealthIssue::Unreachable(node) => node,
-            HealthIssue::StalledDisk => reporter,
-            _ => return,
-        };
-        self.changed_at.lock().insert(node, Instant::now());
     }
 
     /// Returns the current health. Updates block until the returned guard is dropped.
@@ -203,25 +215,11 @@ impl HealthTracker {
             return;
         }
 
-        let key = (self.local_node, issue);
-        self.health.send_if_modified(|ClusterHealth(issues)| {
-            if issues.contains_key(&key) == is_present {
-                return false;
-            }
-
-            self.record_change(self.local_node, issue);
-            if is_present {
-                issues.insert(key, Instant::now());
-            } else {
-                issues.remove(&key);
-            }
-            true
-        });
+        self.health.send_if_modified(|health| health.set(self.local_node, issue, is_present));
     }
 
     /// Records why this node cannot connect to a peer, or `None` if it can.
     pub fn set_dial_cause(&self, peer: NodeId, cause: Option<DialCause>) {
-        let key = |cause| (self.local_node, HealthIssue::DialFailed(peer, cause));
         self.health.send_if_modified(|health| {
             let previous = health.dial_cause(self.local_node, peer);
             if previous == cause {
@@ -229,9 +227,11 @@ impl HealthTracker {
             }
 
             if let Some(previous) = previous {
-                health.0.remove(&key(previous));
+                health.set(self.local_node, HealthIssue::DialFailed(peer, previous), false);
             }
-            health.0.extend(cause.map(|cause| (key(cause), Instant::now())));
+            if let Some(cause) = cause {
+                health.set(self.local_node, HealthIssue::DialFailed(peer, cause), true);
+            }
             true
         });
     }
@@ -241,12 +241,7 @@ impl HealthTracker {
         self.health.send_if_modified(|health| {
             let previous = health.issues_of(peer);
             for issue in previous.symmetric_difference(reported) {
-                self.record_change(peer, *issue);
-            }
-
-            health.0.retain(|(node, issue), _| *node != peer || reported.contains(issue));
-            for issue in reported {
-                health.0.entry((peer, *issue)).or_insert_with(Instant::now);
+                health.set(peer, *issue, reported.contains(issue));
             }
             previous != *reported
         });
@@ -262,7 +257,11 @@ mod tests {
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
     fn serving_nodes(issues: &[(NodeId, HealthIssue)]) -> Vec<NodeId> {
-        let health = ClusterHealth(issues.iter().map(|it| (*it, Instant::now())).collect());
+        let mut health = ClusterHealth::default();
+        for (node, issue) in issues {
+            health.set(*node, *issue, true);
+        }
+
         let view = View::new(ViewId::NONE, vec![NODES.to_vec()]);
         NODES.into_iter().filter(|node| health.can_serve(*node, &view)).collect()
     }
