@@ -71,11 +71,15 @@ impl Coordinator {
     }
 
     /// Returns for how many ms no replica of a stream has gone down or come back. A sole replica
-    /// misses nothing, so it always counts as stable.
+    /// misses nothing, so it always counts as stable. Replicas that are changing never do, because
+    /// the new ones have missed everything.
     pub fn replicas_stable_ms(&self, stream: &StreamRef) -> u64 {
         let replicas = stream.view.borrowed_replicas();
         if replicas.len() == 1 {
             return u64::MAX;
+        }
+        if stream.view.sets().len() > 1 {
+            return 0;
         }
 
         let stable_for = self.deps.peers.health().stable_for(&replicas);

@@ -1,7 +1,7 @@
 //! Tests settlements of leases that have ended, on replicas that know different parts of their history.
 
 use super::receives::{QUEUE, keep_only_down, lease, prepare, send};
-use super::{WARM_UP, check_rule};
+use super::{RECOVERY_TIMEOUT, WARM_UP, check_rule};
 use crate::directed::{Script, TestResult, UNTIL_HEALED_MS, smoke_tests};
 use crate::faults::Fault;
 use hyper::Method;
@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_base::rules::Rule;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 const DEAD_LETTER_QUEUE: &str = "/queues/dead";
 /// The time in which all replicas forget a settled message whose window has ended.
@@ -21,6 +21,8 @@ smoke_tests! {
         check_rule(3, settle_forgotten_messages, Rule::ForgottenMessagesAreSettled, "unknown");
     old_receipt_stays_invalid_after_an_outage:
         check_rule(3, ack_with_released_receipt, Rule::OldLeasesAreCheckedFirst, "unknown");
+    old_receipt_stays_invalid_while_the_replicas_change:
+        check_rule(4, ack_during_drain, Rule::OldLeasesAreCheckedFirst, "unknown");
     ack_of_a_moved_message_is_lost_while_a_replica_is_down:
         check_rule(3, ack_after_missed_move, Rule::SettledMessagesEndLeases, "unknown");
 }
@@ -112,6 +114,27 @@ async fn ack_with_released_receipt(script: Rc<Script>) -> TestResult {
     sleep(5 * WARM_UP).await;
     settle(&script, a, &json!({ "release": [{ "receipt": current }] }), &["done"]).await?;
     assert_eq!(script.receive(a, QUEUE).await?.len(), 2);
+    Ok(())
+}
+
+/// A released receipt is used throughout a drain, so also before the new replica has copied the lease.
+async fn ack_during_drain(script: Rc<Script>) -> TestResult {
+    let [a, _, c] =
+        prepare(&script, json!({ "lease_seconds": 600 }), json!([{ "body": "m" }])).await?;
+    let old = receipt(&script, a, json!({})).await?;
+    settle(&script, a, &json!({ "release": [{ "receipt": old }] }), &["done"]).await?;
+    let current = receipt(&script, a, json!({})).await?;
+
+    let drain = json!({ "kind": "drain", "node": script.node_id(c) });
+    script.post(a, "/cluster/layout/changes", drain).await?;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    while !script.get(a, "/cluster/layout").await?["change"].is_null() {
+        assert!(Instant::now() < deadline, "the drain did not finish");
+        settle(&script, a, &json!({ "ack": [old] }), &["lost"]).await?;
+    }
+
+    settle(&script, a, &json!({ "release": [{ "receipt": current }] }), &["done"]).await?;
+    assert_eq!(script.receive(a, QUEUE).await?, ["m"]);
     Ok(())
 }
 

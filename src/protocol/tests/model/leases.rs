@@ -213,7 +213,9 @@ impl Leases {
         world.replicas[node as usize].1 |= vote == SettleVote::Accepted;
         match vote {
             SettleVote::Accepted if delivery == Delivery::Delivered => yes |= 1 << node,
-            SettleVote::LeaseLost if delivery == Delivery::Delivered => no |= 1 << node,
+            SettleVote::LeaseLost | SettleVote::Gone if delivery == Delivery::Delivered => {
+                no |= 1 << node
+            }
             _ => lost |= 1 << node,
         }
         let mut tally = Tally::new(three_node_view());

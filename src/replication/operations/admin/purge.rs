@@ -166,7 +166,8 @@ impl Purger {
 
         // A replica abstains on a keyed message that it does not know. If a majority does so, the
         // message was never confirmed, or was settled everywhere and then forgotten
-        // (KeyGcRequiresAllReplicas).
+        // (KeyGcRequiresAllReplicas). Unlike an acknowledgment, a removal has no lease to show that
+        // a majority once had the message, so the round cannot conclude this for every removal.
         let items = vec![unleased_item(position, SettleAction::Remove)];
         let header = stream.header();
         let check = Request::Settle(SettleOp {

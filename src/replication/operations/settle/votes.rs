@@ -30,15 +30,8 @@ pub(super) fn record(
 #[derive(Clone)]
 pub(super) struct SettleTally {
     tally: Tally,
-    /// Counts the replicas that report the lease as lost, because another lease was granted or the
-    /// message is settled.
-    loss_reports: Tally,
-    /// The replicas that do not know the message of an acknowledgment.
-    missing_on: BTreeSet<NodeId>,
-    /// Whether one of those may have moved it.
-    may_have_moved: bool,
-    /// The replicas that reject the settlement because the message is settled.
-    gone_on: BTreeSet<NodeId>,
+    /// The votes that did not count as acceptances, which tell why the settlement failed.
+    refusals: Vec<(NodeId, SettleVote)>,
     error: Option<ReplicaError>,
     check_only: bool,
     /// Whether a replica is not in the view of this round.
@@ -53,10 +46,7 @@ impl SettleTally {
     pub(super) fn new(view: &View, check_only: bool) -> Self {
         Self {
             tally: Tally::new(view.clone()),
-            loss_reports: Tally::new(view.clone()),
-            missing_on: BTreeSet::new(),
-            may_have_moved: false,
-            gone_on: BTreeSet::new(),
+            refusals: Vec::new(),
             error: None,
             check_only,
             has_view_mismatch: false,
@@ -73,18 +63,30 @@ impl SettleTally {
                 self.tally.record_yes(node);
             }
             SettleVote::LeaseLost | SettleVote::Gone => {
-                self.gone_on.extend((vote == SettleVote::Gone).then_some(node));
                 self.tally.record_no(node);
-                self.loss_reports.record_yes(node);
+                self.refusals.push((node, vote));
             }
             // The replica may accept a retry.
-            SettleVote::Abstained => self.tally.record_lost(node),
-            SettleVote::Missing { may_have_moved } => {
+            SettleVote::Abstained | SettleVote::Missing { .. } => {
                 self.tally.record_lost(node);
-                self.missing_on.insert(node);
-                self.may_have_moved |= may_have_moved;
+                self.refusals.push((node, vote));
             }
         }
+    }
+
+    /// Returns whether a replica has refused with a matching vote.
+    fn any_refusal(&self, matches: fn(SettleVote) -> bool) -> bool {
+        self.refusals.iter().any(|(_, vote)| matches(*vote))
+    }
+
+    /// Returns the replicas that have refused with a matching vote.
+    fn refusers(&self, matches: fn(SettleVote) -> bool) -> BTreeSet<NodeId> {
+        self.refusals.iter().filter(|(_, vote)| matches(*vote)).map(|(node, _)| *node).collect()
+    }
+
+    /// Returns whether a majority has refused with a matching vote.
+    fn majority_refusal(&self, matches: fn(SettleVote) -> bool) -> bool {
+        self.any_refusal(matches) && is_quorum(self.tally.view(), &self.refusers(matches))
     }
 
     /// Records that a replica wrote nothing. `error` is `None` if the request did not reach it.
@@ -98,30 +100,43 @@ impl SettleTally {
     }
 
     /// Returns whether the round needs no further response. One that may be repeated waits to learn
-    /// which replicas have recorded the settlement.
+    /// which replicas have recorded the settlement. A check waits for the votes that may still prove
+    /// the lease lost, because otherwise the settlement is recorded.
     pub(super) fn is_round_over(&self, view: &View) -> bool {
         let may_repeat = self.has_view_mismatch || view.deciding_sets().len() > 1;
-        let may_be_forgotten = !self.missing_on.is_empty();
+        let may_be_forgotten = self.any_refusal(is_missing);
+        let needs_all_votes = may_repeat || may_be_forgotten || self.check_only;
+
         self.is_decided()
             || self.tally.is_complete()
-            || (self.tally.outcome().is_some() && !may_repeat && !may_be_forgotten)
+            || (self.tally.outcome().is_some() && !needs_all_votes)
     }
 
     /// Returns whether a majority does not know the message. One of them had it when the lease was
     /// granted, and forgot it only after all replicas had settled it (ForgottenMessagesAreSettled).
     fn is_forgotten(&self) -> bool {
-        !self.missing_on.is_empty()
-            && is_quorum(self.tally.view(), &self.missing_on)
-            && rule_on(Rule::ForgottenMessagesAreSettled)
+        self.majority_refusal(is_missing) && rule_on(Rule::ForgottenMessagesAreSettled)
     }
 
     /// Returns whether the message is settled, and this round has had no effect on it
     /// (SettledMessagesEndLeases). A check never has one. What a replica records in another round has
     /// none if a majority had already settled the message (G7).
     fn is_gone(&self) -> bool {
-        !self.gone_on.is_empty()
-            && (self.check_only || is_quorum(self.tally.view(), &self.gone_on))
-            && rule_on(Rule::SettledMessagesEndLeases)
+        let is_gone = |vote| vote == SettleVote::Gone;
+        let is_proven = if self.check_only {
+            self.any_refusal(is_gone)
+        } else {
+            self.majority_refusal(is_gone)
+        };
+        is_proven && rule_on(Rule::SettledMessagesEndLeases)
+    }
+
+    /// Returns whether a check has found the lease lost. The old replicas suffice, because a majority
+    /// of them granted it. New ones that have not copied it yet would accept any receipt.
+    fn has_failed_check(&self) -> bool {
+        self.check_only
+            && self.any_refusal(is_loss)
+            && is_quorum(&self.tally.view().old_set_only(), &self.refusers(is_loss))
     }
 
     fn is_decided(&self) -> bool {
@@ -157,23 +172,35 @@ impl SettleTally {
     /// [`SettleOutcome::Lost`] requires a majority that reports the loss, because a replica that was
     /// not called or cannot write gives no evidence about the lease.
     fn round_outcome(&self) -> SettleOutcome {
-        if self.check_only && self.tally.is_rejected() {
+        if self.has_failed_check() {
             return SettleOutcome::Lost;
         }
         if self.is_forgotten() {
-            return if self.may_have_moved { SettleOutcome::Lost } else { SettleOutcome::Done };
+            let may_have_moved =
+                self.any_refusal(|vote| vote == SettleVote::Missing { may_have_moved: true });
+            return if may_have_moved { SettleOutcome::Lost } else { SettleOutcome::Done };
         }
 
         match self.tally.outcome() {
             Some(QuorumOutcome::Done) => SettleOutcome::Done,
             Some(_) if self.is_gone() => SettleOutcome::Lost,
-            Some(QuorumOutcome::NotStored) if self.loss_reports.has_quorum() => SettleOutcome::Lost,
+            Some(QuorumOutcome::NotStored) if self.majority_refusal(is_loss) => SettleOutcome::Lost,
             Some(QuorumOutcome::NotStored) => {
                 SettleOutcome::Rejected(self.error.unwrap_or(ReplicaError::Overloaded))
             }
             Some(QuorumOutcome::Unknown) | None => SettleOutcome::Unknown,
         }
     }
+}
+
+/// Returns whether a replica does not know the message of an acknowledgment.
+fn is_missing(vote: SettleVote) -> bool {
+    matches!(vote, SettleVote::Missing { .. })
+}
+
+/// Returns whether a replica has granted another lease, or has settled the message.
+fn is_loss(vote: SettleVote) -> bool {
+    matches!(vote, SettleVote::LeaseLost | SettleVote::Gone)
 }
 
 #[cfg(test)]
@@ -258,6 +285,23 @@ mod tests {
         assert_round(false, [Ok(Gone), Ok(Accepted), down], SettleOutcome::Unknown);
         assert_round(false, [Ok(Gone), Ok(Accepted), Ok(LeaseLost)], SettleOutcome::Unknown);
         assert_round(false, [Ok(Gone), Ok(Gone), Ok(Accepted)], SettleOutcome::Lost);
+    }
+
+    #[test]
+    fn check_waits_for_a_majority_that_rejects() {
+        let votes = [Err(CallError::NotSent), Ok(LeaseLost), Ok(LeaseLost)];
+        assert_round(true, votes, SettleOutcome::Lost);
+    }
+
+    #[test]
+    fn new_replicas_cannot_outvote_the_old_ones_in_a_check() {
+        let view = View::new(ViewId::NONE, vec![vec![NodeId(0)], (0..3).map(NodeId).collect()]);
+        let mut tally = SettleTally::new(&view, true);
+        for (node, vote) in view.replicas().into_iter().zip([LeaseLost, Accepted, Accepted]) {
+            tally.record_vote(node, vote);
+        }
+
+        assert_eq!(tally.outcome(), SettleOutcome::Lost);
     }
 
     /// Covers G7.
