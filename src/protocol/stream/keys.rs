@@ -101,8 +101,14 @@ impl Keys {
         changes: &mut Vec<Change>,
     ) {
         self.unindex(id);
-        hashes.mark(Chunk::Key(id), report);
         changes.push(Change::DeleteDedupEntry(id));
+
+        // An expired key usually has no hash any more. Marking it would make the next comparison,
+        // for which a receive may be waiting, read its pages again.
+        let chunk = Chunk::Key(id);
+        if report == Report::Yes || hashes.by_chunk().contains_key(&chunk) {
+            hashes.mark(chunk, report);
+        }
     }
 
     /// Adds an entry that has been read from disk.

@@ -21,10 +21,11 @@ use tertulia_protocol::message::envelope::Original;
 use tertulia_store::WriteClass;
 
 const TASK: &str = "dedup_key_gc";
-/// Number of keyed messages checked per request.
-const KEYS_PER_REQUEST: usize = 2_048;
+/// Number of keyed messages checked per request. Ids are hashes, so each may read an index page of
+/// its own, under the stream's lock. Those pages must stay cached until the keys are removed.
+const KEYS_PER_REQUEST: usize = 384;
 /// Maximum number of requests for one stream before moving on to the next stream.
-const REQUESTS_PER_STREAM_MAX: usize = 1_000;
+const REQUESTS_PER_STREAM_MAX: usize = 5_000;
 /// The number of pages of forwarded messages after which a round ends if no source responds.
 const UNANSWERED_PAGES_MAX: usize = 4;
 /// How long a message is remembered after its deduplication window expires. A retry sent at the

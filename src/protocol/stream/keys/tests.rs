@@ -40,10 +40,22 @@ fn each_change_writes_its_row_and_marks_its_chunk() {
 
     fixture.put(id, &entry, false);
     assert_eq!(fixture.hashes.pop_dirty(), Some((Chunk::Key(id), true)));
+    fixture.hashes.set(Chunk::Key(id), 1);
 
     fixture.keys.remove(id, Report::No, &mut fixture.hashes, &mut fixture.changes);
     assert_eq!(fixture.hashes.pop_dirty(), Some((Chunk::Key(id), false)));
     assert_eq!(fixture.changes, [Change::PutDedupEntry(id, entry), Change::DeleteDedupEntry(id)]);
+}
+
+#[test]
+fn forgetting_a_key_without_a_hash_leaves_no_work_for_a_comparison() {
+    let mut fixture = Fixture::new();
+    let (id, entry) = sent(1, 1, 1_000);
+    fixture.put(id, &entry, false);
+    fixture.hashes.pop_dirty();
+
+    fixture.keys.remove(id, Report::No, &mut fixture.hashes, &mut fixture.changes);
+    assert_eq!(fixture.hashes.pop_dirty(), None);
 }
 
 #[test]
