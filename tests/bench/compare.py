@@ -12,6 +12,7 @@ Counting fsyncs and context switches requires perf with access to tracepoints, w
 
 import argparse
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -30,7 +31,8 @@ from comparison.counters import Counters
 from harness import ROOT, Sandbox, exit_on_sigterm
 
 HERE, TOOLS = Path(__file__).resolve().parent, ROOT / "target/bench"
-RABBITMQ_PACKAGE, PYTHON_PACKAGES = "rabbitmq-server=4.2", ["aio-pika==10.2.1", "aiohttp==3.14.5"]
+RABBITMQ_PACKAGE = "rabbitmq-server=4.2"
+PYTHON_PACKAGES = ["aio-pika==10.2.1", "aiohttp==3.14.5", "nats-py==2.17.0"]
 PEERS = {"rabbitmq": report.RABBITMQ, "rabbitmq-tls": report.RABBITMQ_TLS, "nats": report.NATS}
 PEER_CLASSES = {report.RABBITMQ: RabbitMQ, report.RABBITMQ_TLS: RabbitMQWithTls, report.NATS: nats.Nats}
 FAULTS = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP}
@@ -65,7 +67,8 @@ def install_tools(options):
     if not options.nats and "nats" in options.peers:
         options.nats = nats.install(TOOLS / "nats")
 
-    if not options.python and "throughput" in options.parts and "python" in options.workloads:
+    needs_python = "failover" in options.parts or ("throughput" in options.parts and "python" in options.workloads)
+    if not options.python and needs_python:
         options.python = TOOLS / "venv/bin/python"
         if not options.python.exists():
             run(sys.executable, "-m", "venv", TOOLS / "venv")
@@ -106,10 +109,14 @@ def read_until(stream, marker, lines):
     lines.extend(itertools.takewhile(lambda line: line != f"{marker}\n", stream))
 
 
-def run_load(broker, flags, endpoints, options, queue=None, fault=None, seconds=None, with_counters=False):
-    """Runs the load generator on a new queue and returns its report. `fault` is called during the measurement."""
+def run_load(broker, flags, endpoints, options, queue=None, fault=None, thaw=None, seconds=None, with_counters=False):
+    """Runs the load generator on a new queue and returns its report.
+
+    `fault` is called during the measurement, and `thaw` after it.
+    """
     queue = queue or next(QUEUE_NAMES)
-    program = [options.python, HERE / "comparison/python_load.py"] if "--library" in flags else [options.load]
+    # Without -P, our `nats.py` next to the script would hide the library.
+    program = [options.python, "-P", HERE / "comparison/python_load.py"] if "--library" in flags else [options.load]
     command = [
         *program,
         *flags,
@@ -137,6 +144,8 @@ def run_load(broker, flags, endpoints, options, queue=None, fault=None, seconds=
                 fault()
             read_until(process.stderr, "measured", errors)
             counters.stop()
+            if thaw:
+                thaw()
             output, last_errors = process.communicate()
         finally:
             process.kill()
@@ -177,24 +186,43 @@ def throughput(options, results):
                 node.stop(timeout=60)
 
 
+def measure_healthy_nodes(broker, fault, options):
+    """Runs the load generator on the nodes that survive."""
+    queue = next(QUEUE_NAMES)
+    victim, flags = broker.prepare_failover(queue, has_default_lease=False)
+    healthy = [endpoint for n, endpoint in enumerate(broker.endpoints) if n != victim]
+
+    wait_until_idle([broker])
+    flags = broker.flags(workloads.FAILOVER) + flags
+    return run_load(broker, flags, healthy, options, queue, lambda: os.kill(broker.pids[victim], FAULTS[fault]))
+
+
+def measure_library(broker, fault, options):
+    """Runs the broker's Python library, which starts on the node that fails."""
+    queue = next(QUEUE_NAMES)
+    victim, _ = broker.prepare_failover(queue, has_default_lease=True)
+    endpoints = broker.endpoints[victim:] + broker.endpoints[:victim]
+    send_signal = functools.partial(os.kill, broker.pids[victim])
+
+    # A library that has not left the frozen node needs it back, to show that no confirmed message is lost.
+    thaw = (lambda: send_signal(signal.SIGCONT)) if fault == "freeze" else None
+
+    wait_until_idle([broker])
+    flags = [*broker.flags(workloads.LIBRARY_FAILOVER), "--failover-ceiling", str(options.failover_ceiling)]
+    return run_load(broker, flags, endpoints, options, queue, lambda: send_signal(FAULTS[fault]), thaw)
+
+
 def failover(options, results):
-    """Uses a new cluster for each fault. Leaves out NATS, whose gaps would depend on the timeouts of our client."""
+    """Uses a new cluster for each run."""
     for _ in range(options.failover_rounds):
-        for fault, name in itertools.product(options.faults, broker_names(options, ["rabbitmq"])):
+        for fault, name in itertools.product(options.faults, broker_names(options, ["rabbitmq", "nats"])):
             with running(name, 3, options, results) as broker:
-                queue = next(QUEUE_NAMES)
-                victim, flags = broker.prepare_failover(queue)
-                healthy = [endpoint for n, endpoint in enumerate(broker.endpoints) if n != victim]
-                wait_until_idle([broker])
-                run = run_load(
-                    broker,
-                    broker.flags(workloads.FAILOVER) + flags,
-                    healthy,
-                    options,
-                    queue,
-                    lambda: os.kill(broker.pids[victim], FAULTS[fault]),
-                )
-                record(results, fault, name, run)
+                record(results, report.LIBRARY_ROW + fault, name, measure_library(broker, fault, options))
+
+            # The gaps of NATS would only show the timeouts that the load generator sets.
+            if name != report.NATS:
+                with running(name, 3, options, results) as broker:
+                    record(results, fault, name, measure_healthy_nodes(broker, fault, options))
         yield
 
 
@@ -232,6 +260,13 @@ def parse_options():
     add_list("--nodes", ["1", "3", "5", "9"])
     add("--rounds", type=int, default=5, help="runs of each workload (default: 5)")
     add("--failover-rounds", type=int, default=5, help="runs of each fault (default: 5)")
+    add(
+        "--failover-ceiling",
+        type=float,
+        default=60,
+        metavar="SECONDS",
+        help="how long a library has to recover; the peers need up to 400 for a freeze (default: 60)",
+    )
     add("--scaling-rounds", type=int, default=5, help="runs for each cluster size (default: 5)")
     add("--seconds", type=float, default=3, help="the duration of a measurement (default: 3)")
     add("--sustained-seconds", type=float, default=60, help="the same for the workload `sustained` (default: 60)")
@@ -268,7 +303,7 @@ def parse_options():
     add("--nats", type=path, metavar="BINARY", help="a nats-server of version 2.14 or newer")
     add("--nats-threads", type=int, metavar="N", help="GOMAXPROCS of each NATS node (default: one per core)")
     add("--load", type=path, metavar="BINARY", help="a build of tests/bench/load")
-    add("--python", type=path, metavar="BINARY", help=f"an interpreter that has {' and '.join(PYTHON_PACKAGES)}")
+    add("--python", type=path, metavar="BINARY", help=f"an interpreter that has {', '.join(PYTHON_PACKAGES)}")
     add("--output", type=path, default=TOOLS / "results", metavar="DIR", help="default: target/bench/results")
     add("--report-only", action="store_true", help="format the JSON files in the output directory again")
     options = parser.parse_args()

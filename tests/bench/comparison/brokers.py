@@ -42,15 +42,15 @@ class Tertulia:
         flags = [flag for flag in workload.tertulia.split() if flag != "--raw" or self._has_raw_route]
         return flags + self._flags + ([] if "--acks" in flags else ["--acks", self._acks])
 
-    def prepare_failover(self, queue):
+    def prepare_failover(self, queue, has_default_lease):
         """Returns the index of the node that dispatches `queue`, and more flags for the load generator."""
         admin, path = self.cluster.nodes[0].admin, f"/v1/queues/{queue}"
         # A delivery that the fault interrupts is repeated when its lease expires, and the run has to wait for that.
-        admin.expect(201, "PUT", path, {"lease_seconds": FAILOVER_LEASE_SECONDS})
+        admin.expect(201, "PUT", path, {} if has_default_lease else {"lease_seconds": FAILOVER_LEASE_SECONDS})
+
         dispatcher = admin.expect(200, "GET", path)["stats"]["replicas"][0]["node"]
-        return [node.admin.expect(200, "GET", "/v1/cluster")["node"] for node in self.cluster.nodes].index(
-            dispatcher
-        ), []
+        nodes = [node.admin.expect(200, "GET", "/v1/cluster")["node"] for node in self.cluster.nodes]
+        return nodes.index(dispatcher), []
 
 
 class RabbitMQ:
@@ -132,7 +132,7 @@ class RabbitMQ:
     def flags(self, workload):
         return workload.rabbitmq and workload.rabbitmq.split()
 
-    def prepare_failover(self, queue):
+    def prepare_failover(self, queue, has_default_lease):
         """Returns the index of the node that will lead `queue`, and more flags for the load generator."""
         return 0, ["--create-at", self.endpoints[0]]
 

@@ -118,6 +118,10 @@ class Nats:
     def flags(self, workload):
         return workload.nats and [*workload.nats.split(), "--replicas", str(self._replicas)]
 
+    def prepare_failover(self, queue, has_default_lease):
+        """Returns the index of the node that will lead `queue`, and more flags for the load generator."""
+        return 0, ["--create-at", self.endpoints[0]]
+
 
 def _checked_version(binary):
     version = subprocess.check_output([binary, "--version"], text=True).strip()

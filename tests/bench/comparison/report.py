@@ -1,9 +1,11 @@
 """Turns the results into Markdown tables and SVG charts.
 
 The results of a part are `{"brokers": {name: version}, "runs": {row: {name: [report, ...]}}}`. A row lacks the brokers
-that cannot run its workload. The charts show the last Tertulia binary, and RabbitMQ without TLS.
+that cannot run its workload. The charts show the last Tertulia binary, and RabbitMQ without TLS. That of the
+failovers also shows NATS.
 """
 
+import math
 import statistics
 from xml.sax.saxutils import escape
 
@@ -13,8 +15,15 @@ RABBITMQ = "RabbitMQ"
 RABBITMQ_TLS = "RabbitMQ with TLS"
 NATS = "NATS"
 RATIO_TITLES = {RABBITMQ: "Ratio", RABBITMQ_TLS: "Ratio with TLS", NATS: "Ratio to NATS"}
-COLORS = {"Tertulia": "#3b6ea5", RABBITMQ: "#e08a3c"}
+COLORS = {"Tertulia": "#3b6ea5", RABBITMQ: "#e08a3c", NATS: "#5a9e6f"}
 FAULT_LABELS = {"kill": "Node killed", "freeze": "Node frozen"}
+# The prefix of the failover rows that were measured with the Python libraries.
+LIBRARY_ROW = "library-"
+PAUSES = {
+    "Longest gap in sends": ("sends", "longest_gap_ms"),
+    "Longest gap in deliveries": ("deliveries", "longest_gap_ms"),
+    "Slowest send": ("sends", "max_ms"),
+}
 
 
 def median(reports, *path):
@@ -135,30 +144,36 @@ def spread(reports):
     return f"{(max(rates) - min(rates)) / statistics.median(rates):.0%}"
 
 
-def failover_table(results):
-    fields = [("sends", "longest_gap_ms"), ("deliveries", "longest_gap_ms"), ("sends", "max_ms")]
+def pause(reports, series, field):
+    """Returns the median of a time and its text. Beyond the ceiling, all we know is that it was longer."""
+    # The mean of the two middle runs would be meaningless if one of them has reached the ceiling.
+    value = statistics.median_high(report[series][field] for report in reports)
+    ceiling = reports[0].get("ceiling_ms", math.inf)
+    return (value, number(value, " ms")) if value < ceiling else (ceiling, f"> {number(ceiling, ' ms')}")
+
+
+def failover_table(results, prefix, pauses, errors_title):
     rows = [
         [
-            FAULT_LABELS[fault],
+            label,
             name,
-            *(number(median(reports, *field), " ms") for field in fields),
+            *(pause(reports, *path)[1] for path in pauses.values()),
             str(sum(map(error_count, reports))),
             str(sum(report["duplicates"] for report in reports)),
         ]
-        for fault, runs in results["runs"].items()
-        for name, reports in runs.items()
+        for fault, label in FAULT_LABELS.items()
+        for name, reports in results["runs"].get(prefix + fault, {}).items()
     ]
-    return table(
-        [
-            "Fault",
-            "Broker",
-            "Longest gap in sends",
-            "Longest gap in deliveries",
-            "Slowest send",
-            "Failed requests",
-            "Duplicates",
-        ],
-        rows,
+    return table(["Fault", "Broker", *pauses, errors_title, "Duplicates"], rows)
+
+
+def failover_tables(results):
+    library_pauses = PAUSES | {"Slowest delivery": ("deliveries", "max_ms")}
+    return (
+        "Each broker's Python library, connected to the node that fails:\n\n"
+        + failover_table(results, LIBRARY_ROW, library_pauses, "Failed sends")
+        + "\nThe load generator, connected to the healthy nodes:\n\n"
+        + failover_table(results, "", PAUSES, "Failed requests")
     )
 
 
@@ -203,70 +218,90 @@ def summary(results):
     return "\n".join(lines) + "\n"
 
 
-def chart(title, results, label, path, unit=""):
-    """Returns a bar chart of the field at `path`, with a pair of bars for each shared row without a fixed rate."""
-    series = dict(zip(COLORS, [builds(results)[-1], RABBITMQ]))
-    rows = {
-        label(key): {broker: median(runs[name], *path) for broker, name in series.items()}
+def paired_bars(results, label, field, unit=""):
+    """Returns a bar for Tertulia and one for RabbitMQ in each shared row without a fixed rate."""
+
+    def bar(reports):
+        value = median(reports, field)
+        return value, number(value, unit)
+
+    return {
+        label(key): {"Tertulia": bar(runs[builds(results)[-1]]), RABBITMQ: bar(runs[RABBITMQ])}
         for key, runs in results["runs"].items()
         if RABBITMQ in runs and not (key in WORKLOADS and WORKLOADS[key].has_fixed_rate)
     }
-    left = 30 + 7 * max(map(len, rows), default=0)
-    scale = 400 / max((value for values in rows.values() for value in values.values()), default=1)
+
+
+def library_bars(results):
+    series = dict(zip(COLORS, [builds(results)[-1], RABBITMQ, NATS]))
+    return {
+        f"{label}, {kind}": {
+            broker: pause(runs[name], kind, "longest_gap_ms") for broker, name in series.items() if name in runs
+        }
+        for fault, label in FAULT_LABELS.items()
+        if (runs := results["runs"].get(LIBRARY_ROW + fault))
+        for kind in ("sends", "deliveries")
+    }
+
+
+def chart(title, rows):
+    """Returns a bar chart of `{label: {broker: (value, text)}}`."""
+    brokers = [broker for broker in COLORS if any(broker in bars for bars in rows.values())]
+    left, row_height = 30 + 7 * max(map(len, rows), default=0), 10 + 16 * len(brokers)
+    scale = 400 / max((value for bars in rows.values() for value, _ in bars.values()), default=1)
+
     shapes = [f'<text x="16" y="26" font-weight="bold">{escape(title)}</text>']
-    for n, (broker, color) in enumerate(COLORS.items()):
+    for n, broker in enumerate(brokers):
         shapes.append(
-            f'<rect x="{left + 100 * n}" y="40" width="12" height="12" fill="{color}"/>'
+            f'<rect x="{left + 100 * n}" y="40" width="12" height="12" fill="{COLORS[broker]}"/>'
             f'<text x="{left + 100 * n + 18}" y="51">{broker}</text>'
         )
-    for row, (text, values) in enumerate(rows.items()):
-        top = 66 + 42 * row
-        shapes.append(f'<text x="{left - 10}" y="{top + 20}" text-anchor="end">{escape(text)}</text>')
-        for n, (broker, value) in enumerate(values.items()):
+
+    for row, (label, bars) in enumerate(rows.items()):
+        top = 66 + row_height * row
+        shapes.append(f'<text x="{left - 10}" y="{top + row_height // 2 - 1}" text-anchor="end">{escape(label)}</text>')
+        for n, (broker, (value, text)) in enumerate(bars.items()):
             y, width = top + 16 * n, max(1, round(value * scale))
             shapes.append(
                 f'<rect x="{left}" y="{y}" width="{width}" height="15" fill="{COLORS[broker]}"/>'
-                f'<text x="{left + width + 6}" y="{y + 12}">{number(value, unit)}</text>'
+                f'<text x="{left + width + 6}" y="{y + 12}">{escape(text)}</text>'
             )
+
     return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{left + 490}" height="{72 + 42 * len(rows)}" '
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{left + 490}" height="{72 + row_height * len(rows)}" '
         'font-family="sans-serif" font-size="13">\n<rect width="100%" height="100%" fill="white"/>\n'
         + "\n".join(shapes)
         + "\n</svg>\n"
     )
 
 
-# For each part: the function that formats its tables, then the chart's title, row labels, field and unit.
+# For each part: the function that formats its tables, the chart's title, and the function that returns its bars.
 FORMATS = {
     "throughput": (
         throughput_tables,
         "Messages per second: three nodes, fsync on a majority, 1 KiB messages unless noted",
-        lambda key: WORKLOADS[key].label,
-        ["messages_per_second"],
-        "",
+        lambda results: paired_bars(results, lambda key: WORKLOADS[key].label, "messages_per_second"),
     ),
     "failover": (
-        failover_table,
-        "Longest gap in deliveries through the healthy nodes",
-        FAULT_LABELS.get,
-        ["deliveries", "longest_gap_ms"],
-        " ms",
+        failover_tables,
+        "Longest gap when a Python client's own node fails, with default settings",
+        library_bars,
     ),
     "scaling": (
         scaling_table,
         "CPU time of all nodes per message, end to end",
-        lambda size: "1 node" if size == "1" else f"{size} nodes",
-        ["broker_cpu_us"],
-        " µs",
+        lambda results: paired_bars(
+            results, lambda size: "1 node" if size == "1" else f"{size} nodes", "broker_cpu_us", " µs"
+        ),
     ),
 }
 
 
 def write(part, results, directory):
     """Writes the tables and the chart of a part, and returns the tables."""
-    tables, title, *bars = FORMATS[part]
+    tables, title, bars = FORMATS[part]
     text = f"{tables(results)}\n{summary(results)}"
     (directory / f"{part}.md").write_text(text)
     if RABBITMQ in results["brokers"]:
-        (directory / f"rabbitmq-{part}.svg").write_text(chart(title, results, *bars))
+        (directory / f"rabbitmq-{part}.svg").write_text(chart(title, bars(results)))
     return text

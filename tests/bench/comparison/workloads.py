@@ -123,6 +123,9 @@ WORKLOADS = {
 FAILOVER = _workload(
     "Failover", None, "--rate 200 --in-flight 16 --connections 2 --consumers 2 --recovery-seconds 90 --keep"
 )
+LIBRARY_FAILOVER = Workload(
+    "Failover of a library", None, "--library tertulia", "--library aio-pika", "--library nats-py"
+)
 
 
 def scaling(nodes):
