@@ -31,7 +31,7 @@ pub(super) fn record(
 pub(super) struct SettleTally {
     tally: Tally,
     /// The votes that did not count as acceptances, which tell why the settlement failed.
-    refusals: Vec<(NodeId, SettleVote)>,
+    other_votes: Vec<(NodeId, SettleVote)>,
     error: Option<ReplicaError>,
     check_only: bool,
     /// Whether a replica is not in the view of this round.
@@ -46,7 +46,7 @@ impl SettleTally {
     pub(super) fn new(view: &View, check_only: bool) -> Self {
         Self {
             tally: Tally::new(view.clone()),
-            refusals: Vec::new(),
+            other_votes: Vec::new(),
             error: None,
             check_only,
             has_view_mismatch: false,
@@ -64,29 +64,29 @@ impl SettleTally {
             }
             SettleVote::LeaseLost | SettleVote::Gone => {
                 self.tally.record_no(node);
-                self.refusals.push((node, vote));
+                self.other_votes.push((node, vote));
             }
             // The replica may accept a retry.
             SettleVote::Abstained | SettleVote::Missing { .. } => {
                 self.tally.record_lost(node);
-                self.refusals.push((node, vote));
+                self.other_votes.push((node, vote));
             }
         }
     }
 
-    /// Returns whether a replica has refused with a matching vote.
-    fn any_refusal(&self, matches: fn(SettleVote) -> bool) -> bool {
-        self.refusals.iter().any(|(_, vote)| matches(*vote))
+    /// Returns whether any of the other votes matches.
+    fn any_voted(&self, matches: fn(SettleVote) -> bool) -> bool {
+        self.other_votes.iter().any(|(_, vote)| matches(*vote))
     }
 
-    /// Returns the replicas that have refused with a matching vote.
-    fn refusers(&self, matches: fn(SettleVote) -> bool) -> BTreeSet<NodeId> {
-        self.refusals.iter().filter(|(_, vote)| matches(*vote)).map(|(node, _)| *node).collect()
+    /// Returns the replicas whose votes match, among the other votes.
+    fn voters(&self, matches: fn(SettleVote) -> bool) -> BTreeSet<NodeId> {
+        self.other_votes.iter().filter(|(_, vote)| matches(*vote)).map(|(node, _)| *node).collect()
     }
 
-    /// Returns whether a majority has refused with a matching vote.
-    fn majority_refusal(&self, matches: fn(SettleVote) -> bool) -> bool {
-        self.any_refusal(matches) && is_quorum(self.tally.view(), &self.refusers(matches))
+    /// Returns whether those replicas are a majority.
+    fn majority_voted(&self, matches: fn(SettleVote) -> bool) -> bool {
+        self.any_voted(matches) && is_quorum(self.tally.view(), &self.voters(matches))
     }
 
     /// Records that a replica wrote nothing. `error` is `None` if the request did not reach it.
@@ -104,7 +104,7 @@ impl SettleTally {
     /// the lease lost, because otherwise the settlement is recorded.
     pub(super) fn is_round_over(&self, view: &View) -> bool {
         let may_repeat = self.has_view_mismatch || view.deciding_sets().len() > 1;
-        let may_be_forgotten = self.any_refusal(is_missing);
+        let may_be_forgotten = self.any_voted(is_missing);
         let needs_all_votes = may_repeat || may_be_forgotten || self.check_only;
 
         self.is_decided()
@@ -115,7 +115,7 @@ impl SettleTally {
     /// Returns whether a majority does not know the message. One of them had it when the lease was
     /// granted, and forgot it only after all replicas had settled it (ForgottenMessagesAreSettled).
     fn is_forgotten(&self) -> bool {
-        self.majority_refusal(is_missing) && rule_on(Rule::ForgottenMessagesAreSettled)
+        self.majority_voted(is_missing) && rule_on(Rule::ForgottenMessagesAreSettled)
     }
 
     /// Returns whether the message is settled, and this round has had no effect on it
@@ -123,11 +123,8 @@ impl SettleTally {
     /// none if a majority had already settled the message (G7).
     fn is_gone(&self) -> bool {
         let is_gone = |vote| vote == SettleVote::Gone;
-        let is_proven = if self.check_only {
-            self.any_refusal(is_gone)
-        } else {
-            self.majority_refusal(is_gone)
-        };
+        let is_proven =
+            if self.check_only { self.any_voted(is_gone) } else { self.majority_voted(is_gone) };
         is_proven && rule_on(Rule::SettledMessagesEndLeases)
     }
 
@@ -135,8 +132,8 @@ impl SettleTally {
     /// of them granted it. New ones that have not copied it yet would accept any receipt.
     fn has_failed_check(&self) -> bool {
         self.check_only
-            && self.any_refusal(is_loss)
-            && is_quorum(&self.tally.view().old_set_only(), &self.refusers(is_loss))
+            && self.any_voted(is_loss)
+            && is_quorum(&self.tally.view().old_set_only(), &self.voters(is_loss))
     }
 
     fn is_decided(&self) -> bool {
@@ -177,14 +174,14 @@ impl SettleTally {
         }
         if self.is_forgotten() {
             let may_have_moved =
-                self.any_refusal(|vote| vote == SettleVote::Missing { may_have_moved: true });
+                self.any_voted(|vote| vote == SettleVote::Missing { may_have_moved: true });
             return if may_have_moved { SettleOutcome::Lost } else { SettleOutcome::Done };
         }
 
         match self.tally.outcome() {
             Some(QuorumOutcome::Done) => SettleOutcome::Done,
             Some(_) if self.is_gone() => SettleOutcome::Lost,
-            Some(QuorumOutcome::NotStored) if self.majority_refusal(is_loss) => SettleOutcome::Lost,
+            Some(QuorumOutcome::NotStored) if self.majority_voted(is_loss) => SettleOutcome::Lost,
             Some(QuorumOutcome::NotStored) => {
                 SettleOutcome::Rejected(self.error.unwrap_or(ReplicaError::Overloaded))
             }
