@@ -161,9 +161,9 @@ with_clippy() { RUSTC_WORKSPACE_WRAPPER=clippy-driver "$@"; }
 
 # build_binary EXISTING OUTPUT COPY COMMAND...: runs COMMAND and copies its OUTPUT, unless EXISTING names a binary to use.
 build_binary() {
-  rm -f "$3"
   [ -n "$1" ] || "${@:4}" || return
-  install -D "${1:-$2}" "$3"
+  # Another part may be using the copy, so it must never be missing.
+  install -D "${1:-$2}" "$3.$$" && mv "$3.$$" "$3"
 }
 
 plain_build() { build_binary "${CI_PLAIN_BINARY-}" target/debug/tertulia "$plain_binary" with_clippy cargo build --locked; }
