@@ -83,18 +83,18 @@ impl Problem {
 
     /// Creates a 503 `not-enough-replicas` problem. `outcome` is `None` for reads.
     ///
-    /// The texts name no cause. It may be a lost quorum, but also a slow disk or an overloaded node,
-    /// and a single node has no quorum to lose.
+    /// The texts do not pick a cause. It may be a lost quorum, but also a slow disk or an overloaded
+    /// node, and a single node has no quorum to lose.
     pub fn not_enough_replicas(outcome: Option<Outcome>) -> Self {
         let detail = match outcome {
             Some(Outcome::NotStored) => {
-                "nothing was stored because the broker's storage is slow or unavailable; retry, and check GET /v1/cluster for the cause, or /readyz if that also fails"
+                "nothing was stored because a disk is slow, the broker is overloaded or, in a cluster, too many nodes are down; retry, and check GET /v1/cluster for the cause, or /readyz if that also fails"
             }
             Some(Outcome::Unknown) => {
                 "the operation may or may not have taken effect because the broker's storage did not confirm it in time; retry the request"
             }
             None => {
-                "the broker's storage did not respond in time; retry, and check GET /v1/cluster for the cause, or /readyz if that also fails"
+                "the request failed because a disk is slow, the broker is overloaded or, in a cluster, too many nodes are down; retry, and check GET /v1/cluster for the cause, or /readyz if that also fails"
             }
         };
         Self::new(codes::NOT_ENOUGH_REPLICAS, detail).with_outcome(outcome)

@@ -105,6 +105,10 @@ def test_lost_quorum(client, nodes, zoe):
         "the cluster has lost its quorum",
         lambda: client.call("PUT", "/v1/queues/late", {}, zoe).code == "not-enough-replicas",
     )
+    eventually(
+        "the error names lost nodes as a cause",
+        lambda: "nodes are down" in client.call("PUT", "/v1/queues/late", {}, zoe).text,
+    )
 
 
 @pytest.mark.error_codes("starting")
