@@ -36,6 +36,7 @@ pub use webhooks::WebhookSettings;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use tertulia_broker::suggestions;
 
 /// An error loading the settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,10 +70,14 @@ pub enum SettingsError {
 /// last section, so that case gets a remedy of its own.
 fn unknown_key_remedy(key: &str) -> String {
     let known = known_keys();
-    match key.rsplit_once('.') {
-        Some((_, name)) if known.contains(&name) => {
-            format!("`{name}` belongs to no section, so move it above the first one")
-        }
+    if let Some((_, name)) = key.rsplit_once('.')
+        && known.contains(&name)
+    {
+        return format!("`{name}` belongs to no section, so move it above the first one");
+    }
+
+    match suggestions::closest(key, &known)[..] {
+        [similar] => format!("did you mean `{similar}` ({})?", sources::variable_name(similar)),
         _ => format!("valid settings are {}", known.join(", ")),
     }
 }

@@ -3,6 +3,7 @@
 
 use crate::config::SECRET_VARIABLE;
 use crate::member_file::MemberFile;
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -35,9 +36,11 @@ pub enum DataDirError {
     /// An I/O operation failed.
     #[error(transparent)]
     Io(#[from] FileError),
-    /// The directory contains unrelated files.
-    #[error("{0} is not empty and contains no Tertulia data; empty it or choose another data_dir")]
-    Foreign(PathBuf),
+    /// The directory contains unrelated files, such as `example`.
+    #[error(
+        "{dir} contains {example:?}, and no Tertulia data; empty it or choose another data_dir"
+    )]
+    Foreign { dir: PathBuf, example: OsString },
     /// The store's format is too old or too new for this binary.
     #[error(transparent)]
     Format(OpenError),
@@ -84,13 +87,15 @@ pub(super) fn inspect(dir: &Path) -> Result<bool, DataDirError> {
             let has_tertulia_data =
                 names.iter().any(|name| known_files.iter().any(|k| *name == **k))
                     || is_store(&dir.join(STORE_DIR));
-            // The root of a dedicated file system contains `lost+found`, which does not count.
-            let is_empty = names.iter().all(|name| name == "lost+found");
-
-            if is_empty || has_tertulia_data {
+            if has_tertulia_data {
                 return Ok(true);
             }
-            Err(DataDirError::Foreign(dir.to_owned()))
+
+            // The root of a dedicated file system contains `lost+found`, which does not count.
+            match names.into_iter().filter(|name| name != "lost+found").min() {
+                Some(example) => Err(DataDirError::Foreign { dir: dir.to_owned(), example }),
+                None => Ok(true),
+            }
         }
     }
 }
@@ -218,7 +223,12 @@ pub(super) fn read_secret(
             }
             Ok(None)
         }
-        Err(error) => Err(io_error(&path)(error)),
+        Err(error) => {
+            let reason = format!(
+                "cannot read the secret: {error}; check secret_file, and that this user can read it"
+            );
+            Err(DataDirError::Secret { path, reason })
+        }
     }
 }
 
@@ -246,11 +256,12 @@ mod tests {
         fs::create_dir(missing.join("lost+found")).unwrap();
         prepare(&missing).unwrap();
         fs::write(missing.join("notes.txt"), "mine").unwrap();
-        assert!(matches!(prepare(&missing), Err(DataDirError::Foreign(_))));
+        let error = prepare(&missing).unwrap_err().to_string();
+        assert!(error.contains(r#"contains "notes.txt", and no Tertulia data"#), "{error}");
         drop(FileDisk::open(missing.join(STORE_DIR)).unwrap());
         prepare(&missing).unwrap();
         fs::write(missing.join(STORE_DIR).join("index.js"), "mine").unwrap();
-        assert!(matches!(prepare(&missing), Err(DataDirError::Foreign(_))));
+        assert!(matches!(prepare(&missing), Err(DataDirError::Foreign { .. })));
         assert_eq!(fs::read_to_string(missing.join("notes.txt")).unwrap(), "mine");
     }
 
@@ -263,7 +274,8 @@ mod tests {
         let mode = fs::metadata(dir.path().join(SECRET_FILE)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         let missing = dir.path().join("elsewhere");
-        assert!(load_secret(dir.path(), None, Some(&missing), &SystemRng).is_err());
+        let error = load_secret(dir.path(), None, Some(&missing), &SystemRng).err().unwrap();
+        assert!(error.to_string().contains("check secret_file"), "{error}");
         let short = Zeroizing::new("c2hvcnQ=".to_owned());
         let error = load_secret(dir.path(), Some(short), None, &SystemRng).err().unwrap();
         assert!(!error.to_string().contains("c2hvcnQ"), "{error}");

@@ -71,6 +71,11 @@ impl Overrides {
     }
 }
 
+/// Returns the environment variable that sets `key`.
+pub(super) fn variable_name(key: &str) -> String {
+    format!("{VARIABLE_PREFIX}{}", key.to_ascii_uppercase().replace('.', "__"))
+}
+
 /// Settings from one source.
 struct Layer {
     /// The name of the source, for error messages.

@@ -308,12 +308,17 @@ fn config_file_is_read_from_data_dir() {
 fn unknown_settings_are_rejected() {
     let message = load_error("[http]\nlisten = \"127.0.0.1:1\"\nlisen = 3", &[]);
     assert!(message.contains("unknown setting `http.lisen`"), "{message}");
-    assert!(message.contains("tertulia.toml") && message.contains("http.listen, "), "{message}");
+    assert!(message.contains("tertulia.toml"), "{message}");
+    assert!(message.contains("did you mean `http.listen`"), "{message}");
+    assert!(load_error("color = 3", &[]).contains("http.listen, "));
+
     let message = load_error("", &[("TERTULIA_HTTP_LISTEN", "127.0.0.1:1")]);
     assert!(
         message.contains("TERTULIA_HTTP_LISTEN") && message.contains("`http_listen`"),
         "{message}"
     );
+    assert!(message.contains("did you mean `http.listen` (TERTULIA_HTTP__LISTEN)?"), "{message}");
+
     assert!(load_error("[http]\nsecret_file = \"a\"", &[]).contains("move it above the first"));
     assert!(load_error("'log.level' = 'off'", &[]).contains("unknown setting `\"log.level\"`"));
     assert!(load_error("http = 3", &[]).contains("unknown setting `http`"));
