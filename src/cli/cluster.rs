@@ -214,8 +214,8 @@ impl ChangeCommand {
         };
 
         let path = "/v1/cluster/layout/changes".to_owned();
-        let note = if body.dry_run == Some(true) { "dry run: nothing was changed\n" } else { "" };
-        let format = move |response: &Response| Ok(format_change(&response.json()?) + note);
+        let is_dry_run = body.dry_run == Some(true);
+        let format = move |response: &Response| Ok(format_change(&response.json()?, is_dry_run));
         CliRequest::new(Method::POST, path, format).with_body(&body).retryable(true)
     }
 }
@@ -241,7 +241,7 @@ impl LeaveOptions {
 }
 
 /// Formats a layout change and its progress.
-fn format_change(change: &LayoutChange) -> String {
+fn format_change(change: &LayoutChange, is_dry_run: bool) -> String {
     let LayoutChange { kind, node, phase, at_risk_count, .. } = change;
     let mut lines = vec![match (kind.known(), &change.new_node) {
         (Some(LayoutChangeKind::Replace), Some(new)) => {
@@ -260,6 +260,15 @@ fn format_change(change: &LayoutChange) -> String {
     }
 
     lines.extend(change.waiting_for.iter().map(|reason| format!("waiting: {reason}")));
+
+    if is_dry_run {
+        lines.push("dry run: nothing was changed".to_owned());
+    } else if phase != "done" {
+        lines.push(
+            "this continues in the background; follow it with `tertulia cluster status`".into(),
+        );
+    }
+
     lines.iter().map(|line| escape(line) + "\n").collect()
 }
 

@@ -1,7 +1,7 @@
 //! Finds, reads and writes the profile that `login` saves.
 
 use crate::suggest::quote_path;
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -39,8 +39,15 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Option<Profile>> {
 pub(super) fn write(profile: &Profile, path: &Path) -> anyhow::Result<()> {
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         let result = DirBuilder::new().recursive(true).mode(0o700).create(parent);
-        result.with_context(|| parent.display().to_string())?;
+        result.map_err(|error| {
+            anyhow!(
+                "cannot create {}: {error}; specify another profile file with --profile or \
+                 {PROFILE_VARIABLE}",
+                parent.display()
+            )
+        })?;
     }
+
     let mut text = Zeroizing::new(serde_json::to_vec_pretty(profile)?);
     text.push(b'\n');
     Ok(replace_file(path, &text, 0o600)?)

@@ -478,6 +478,11 @@ FLAG_CASES = [
         "env -u HOME tertulia queue list",
         "env -u HOME tertulia queue list --profile main",
     ),
+    FlagCase(
+        flags_in("cli/profile.rs", "--profile"),
+        "HOME=/proc/nobody tertulia login alice $NODE",
+        "HOME=/proc/nobody tertulia login alice $NODE --profile homeless",
+    ),
 ]
 DECLARED.update(hint for case in FLAG_CASES for hint in case.hints)
 
@@ -918,6 +923,7 @@ REPLACE_LOST, JOIN_ANYWAY = (
 )
 REMOVE_ABANDONED = Hint(ADMISSION, "tertulia cluster remove {old}")
 CHECK_NODES = remedy(STATUS)
+FOLLOW_CHANGE = Hint("cli/cluster.rs", STATUS)
 
 
 @follows(
@@ -929,6 +935,7 @@ CHECK_NODES = remedy(STATUS)
     JOIN_ANYWAY,
     REMOVE_ABANDONED,
     CHECK_NODES,
+    FOLLOW_CHANGE,
 )
 def test_replacing_members(sandbox, shell):
     first, _, victim = start_cluster(sandbox, shell)
@@ -959,7 +966,8 @@ def test_replacing_members(sandbox, shell):
     for hint in (REPLACE_WITH_NODE, ADD_NODE):
         assert "nothing was changed" in shell.ok(hint.find(status) + " --dry-run")
     extra.kill()
-    shell.ok(JOIN_ANYWAY.find(offline))
+    started = shell.ok(JOIN_ANYWAY.find(offline))
+    shell.wait_for(FOLLOW_CHANGE.find(started), " joining ")
 
     # The join cannot complete while that node is down, and it blocks other changes.
     exclude = f"tertulia cluster exclude {new} --dry-run"
