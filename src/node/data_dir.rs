@@ -203,33 +203,30 @@ pub(super) fn read_secret(
     }
 
     let path = file.map_or_else(|| dir.join(SECRET_FILE), Path::to_owned);
-    match fs::read_to_string(&path) {
-        Ok(text) => {
-            let secret = parse_secret(&Zeroizing::new(text), &path)?;
-            if configured.is_some_and(|it| it.to_base64() != secret.to_base64()) {
-                let reason = format!(
-                    "the secret in this file differs from {SECRET_VARIABLE}; unset that variable or \
-                     secret_file"
-                );
-                return Err(DataDirError::Secret { path, reason });
-            }
-            Ok(Some(secret))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound && file.is_none() => {
-            if has_data(dir) {
-                let reason = "the secret file is missing, and the existing data cannot be decrypted \
-                              without it; restore the file, or pass the secret with --secret-file";
-                return Err(DataDirError::Secret { path, reason: reason.to_owned() });
-            }
-            Ok(None)
-        }
-        Err(error) => {
-            let reason = format!(
+    let invalid = |reason: String| DataDirError::Secret { path: path.clone(), reason };
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => Zeroizing::new(text),
+        Err(error) if error.kind() != io::ErrorKind::NotFound || file.is_some() => {
+            return Err(invalid(format!(
                 "cannot read the secret: {error}; check secret_file, and that this user can read it"
-            );
-            Err(DataDirError::Secret { path, reason })
+            )));
         }
+        Err(_) if has_data(dir) => {
+            let reason = "the secret file is missing, and the existing data cannot be decrypted \
+                          without it; restore the file, or pass the secret with --secret-file";
+            return Err(invalid(reason.to_owned()));
+        }
+        Err(_) => return Ok(None),
+    };
+
+    let secret = parse_secret(&text, &path)?;
+    if configured.is_some_and(|it| it.to_base64() != secret.to_base64()) {
+        return Err(invalid(format!(
+            "the secret in this file differs from {SECRET_VARIABLE}; unset that variable or \
+             secret_file"
+        )));
     }
+    Ok(Some(secret))
 }
 
 fn parse_secret(text: &str, origin: &Path) -> Result<ClusterSecret, DataDirError> {
