@@ -19,6 +19,7 @@ use tertulia_api_types::settlements::{
 };
 use tertulia_base::boxed;
 use tertulia_base::limits::{LEASE_SECONDS_MAX, REASON_CHARS_MAX};
+use tertulia_base::rng::{Rng, SystemRng};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// How long [`Lease::ack`] and [`Lease::release`] retry, unless the lease is longer.
@@ -42,6 +43,9 @@ pub struct Lease {
     /// The duration by which the lease is extended, in whole seconds.
     pub(crate) duration: Duration,
     expiry: Instant,
+    /// How early the first extension is sent. Without this, the leases of one receive would all be
+    /// extended at once, and each would open a connection.
+    jitter: Duration,
     /// Whether an expiry after the next extension counts as a failure.
     fails_on_expiry: bool,
 }
@@ -67,18 +71,22 @@ impl Lease {
     ) -> Self {
         let remaining_ms = message.lease_remaining_ms.unwrap_or_default();
         let seconds = (remaining_ms.saturating_add(999) / 1_000).clamp(1, LEASE_SECONDS_MAX);
+        let duration = millis(seconds * 1_000).max(duration_min);
+
         Self {
             transport,
             source,
             receipt: message.receipt.clone().unwrap_or_default(),
-            duration: millis(seconds * 1_000).max(duration_min),
+            duration,
             expiry: Instant::now() + millis(remaining_ms),
+            jitter: (&SystemRng as &dyn Rng).duration_below(duration / 6),
             fails_on_expiry: true,
         }
     }
 
-    /// Extends the lease each time a third of it has passed. Returns only when the lease is lost or
-    /// has expired, so run it in a `select!` with the work. Cancel safe.
+    /// Extends the lease each time a third of it has passed, or up to a sixth of it sooner for the
+    /// first time. Returns only when the lease is lost or has expired, so run it in a `select!` with
+    /// the work. Cancel safe.
     #[boxed]
     pub async fn keep_alive(&mut self) -> Error {
         match self.keep_alive_until(pending()).await {
@@ -99,7 +107,7 @@ impl Lease {
             tokio::select! {
                 biased;
                 () = &mut stop => return Ok(()),
-                () = sleep(remaining.saturating_sub(self.duration * 2 / 3)) => {}
+                () = sleep(remaining.saturating_sub(self.duration * 2 / 3 + self.jitter)) => {}
             }
 
             match timeout_at(self.expiry, self.extend()).await {
@@ -130,6 +138,7 @@ impl Lease {
         let body = self.extension(self.duration, self.fails_on_expiry);
         let result = self.post(&body, &drop).await?;
         self.expiry = Instant::now() + result.lease_remaining_ms.map_or(self.duration, millis);
+        self.jitter = Duration::ZERO;
         Ok(())
     }
 

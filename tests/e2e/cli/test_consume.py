@@ -292,6 +292,21 @@ def test_long_jobs_survive_a_node_kill_and_a_blocked_stderr(workers):
     assert len(workers.lines("started")) == len(workers.lines("finished")) == 2
 
 
+@pytest.mark.gate
+def test_leases_of_one_receive_are_not_extended_at_once(workers):
+    """Each would open a connection, and a worker with little CPU time would finish none of the handshakes."""
+    jobs = 20
+    queue, proxy = Queue(workers.admin, lease_seconds=36), workers.proxy()
+    queue.fill(jobs)
+    worker = workers.start(queue.name, "sleep 600", "--concurrency", str(jobs), "--grace", "0s")
+    eventually("every lease is extended", lambda: len(proxy.settlements("extend", "done")) >= jobs)
+
+    # The extensions are spread over six seconds.
+    arrivals = [exchange.arrived_at for exchange in proxy.exchanges("settlements")][:jobs]
+    assert arrivals[-1] - arrivals[0] > 1
+    stop(worker)
+
+
 def test_command_that_kills_the_worker_dead_letters_no_neighbor(workers):
     queue = Queue(workers.admin, lease_seconds=SHORT_LEASE_SECONDS, max_failures=2, backoff_min_seconds=0)
     workers.send(queue, *({"body": body} for body in ["sleep 1"] * 3 + ["kill -9 $PPID"] + ["sleep 1"] * 4))
