@@ -480,8 +480,8 @@ FLAG_CASES = [
     ),
     FlagCase(
         flags_in("cli/profile.rs", "--profile"),
-        "HOME=/proc/nobody tertulia login alice $NODE",
-        "HOME=/proc/nobody tertulia login alice $NODE --profile homeless",
+        "HOME=/proc/missing tertulia login alice $NODE",
+        "HOME=/proc/missing tertulia login alice $NODE --profile homeless",
     ),
 ]
 DECLARED.update(hint for case in FLAG_CASES for hint in case.hints)
