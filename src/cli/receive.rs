@@ -261,7 +261,7 @@ async fn follow_until(
 
 /// The leases of messages that `--follow` has printed and that are still unsettled. They are
 /// extended so that each message is printed only once. Their number is capped so that one request
-/// can extend them all. The client's `Lease` would take a request and a connection for each.
+/// can extend them all.
 struct ActiveLeases {
     receipts: Vec<String>,
     printed_count: usize,

@@ -4,6 +4,7 @@ use crate::config::{Config, ConfigError, Trust, bearer};
 use crate::consumer::Consumer;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, RequestError};
+use crate::extender::Extender;
 use crate::isolation::Isolation;
 use crate::lease::Lease;
 use crate::message::{Failure, Message};
@@ -297,8 +298,10 @@ impl Client {
         let source = Source::parse(source)?;
         let response: ReceiveResponse =
             self.call(&Request::receive(&source, options)).await?.json()?;
+
+        let extender = Arc::new(Extender::new(self.transport.clone(), source));
         let deliveries = response.messages.into_iter().map(|fields| {
-            let lease = Lease::new(self.transport.clone(), source.clone(), &fields, Duration::ZERO);
+            let lease = Lease::new(extender.clone(), &fields, Duration::ZERO);
             (Message::from(fields), lease)
         });
         Ok(deliveries.collect())

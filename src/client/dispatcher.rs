@@ -2,6 +2,7 @@
 
 use crate::error::Error;
 use crate::event::Event;
+use crate::extender::Extender;
 use crate::isolation::Permit;
 use crate::job::{Job, Start};
 use crate::lease::Lease;
@@ -18,6 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) struct Dispatcher<'a> {
     worker: &'a Arc<Worker>,
     poller: Poller<'a>,
+    extender: Arc<Extender>,
     jobs: JoinSet<()>,
     /// A repeated poll returns leases that are partly used, so a single lease can understate the
     /// queue's setting.
@@ -31,6 +33,7 @@ impl<'a> Dispatcher<'a> {
         Self {
             worker,
             poller: Poller::new(worker),
+            extender: Arc::new(Extender::new(worker.transport.clone(), worker.source.clone())),
             jobs: JoinSet::new(),
             longest_lease: Duration::ZERO,
             expects_suspect: false,
@@ -89,7 +92,7 @@ impl<'a> Dispatcher<'a> {
 
     /// Starts a job for each message. If the client has a suspect, the other jobs return theirs.
     async fn start_jobs(&mut self, messages: Vec<ReceivedMessage>, shared: Permit) {
-        let Worker { isolation, transport, source, .. } = &**self.worker;
+        let isolation = &self.worker.isolation;
         let is_suspect = |fields: &ReceivedMessage| fields.suspect == Some(true);
         self.expects_suspect = messages.iter().any(is_suspect);
         let mut exclusive = self.expects_suspect.then(|| isolation.try_exclude()).flatten();
@@ -97,7 +100,7 @@ impl<'a> Dispatcher<'a> {
         let shared = Arc::new(shared);
 
         for fields in messages {
-            let lease = Lease::new(transport.clone(), source.clone(), &fields, self.longest_lease);
+            let lease = Lease::new(self.extender.clone(), &fields, self.longest_lease);
             self.longest_lease = lease.duration;
 
             let (start, permit) = match exclusive.take_if(|_| is_suspect(&fields)) {

@@ -11,7 +11,7 @@ import pytest
 from harness import MIB
 from helpers.consume import SHORT_LEASE_SECONDS, TIMEOUT_SECONDS, WAITING, eventually, stop
 from sdk.driver import Queue
-from sdk.proxy import DropResponses, hang, only_if, respond
+from sdk.proxy import DropResponses, hang, only_if, problem, respond
 
 NO_RETRY = {"backoff_min_seconds": 3600, "backoff_max_seconds": 3600}
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
@@ -292,18 +292,53 @@ def test_long_jobs_survive_a_node_kill_and_a_blocked_stderr(workers):
     assert len(workers.lines("started")) == len(workers.lines("finished")) == 2
 
 
-@pytest.mark.gate
-def test_leases_of_one_receive_are_not_extended_at_once(workers):
-    """Each would open a connection, and a worker with little CPU time would finish none of the handshakes."""
-    jobs = 20
-    queue, proxy = Queue(workers.admin, lease_seconds=36), workers.proxy()
-    queue.fill(jobs)
-    worker = workers.start(queue.name, "sleep 600", "--concurrency", str(jobs), "--grace", "0s")
-    eventually("every lease is extended", lambda: len(proxy.settlements("extend", "done")) >= jobs)
+def extended_receipts(exchange):
+    return [item["receipt"] for item in exchange.request.get("extend", [])]
 
-    # The extensions are spread over six seconds.
-    arrivals = [exchange.arrived_at for exchange in proxy.exchanges("settlements")][:jobs]
-    assert arrivals[-1] - arrivals[0] > 1
+
+@pytest.mark.gate
+def test_leases_are_extended_in_batches_and_each_gets_its_own_result(workers):
+    """With a request each, a worker that is short of CPU time would finish none of their handshakes."""
+    jobs = 20
+    queue, proxy = Queue(workers.admin, lease_seconds=3 * SHORT_LEASE_SECONDS), workers.proxy()
+    queue.fill(jobs)
+
+    async def lose_the_first_lease(exchange, forward):
+        await forward()
+        for result in exchange.results:
+            if result["receipt"] == proxy.deliveries()[0][1]["receipt"]:
+                result["status"] = "lost"
+
+    proxy.inject("settlements", only_if(extended_receipts, lose_the_first_lease))
+    worker = workers.start(queue.name, WAITING, "--concurrency", str(jobs), "--grace", "0s")
+    eventually(
+        "the other leases are extended twice", lambda: len(proxy.settlements("extend", "done")) >= 2 * (jobs - 1)
+    )
+
+    assert max(len(extended_receipts(exchange)) for exchange in proxy.exchanges("settlements")) >= jobs / 4
+    [loss] = [line for line in workers.log().splitlines() if "stopping the command" in line]
+    assert proxy.deliveries()[0][1]["uuid"] in loss
+    stop(worker)
+
+
+def test_extension_of_a_finished_job_is_dropped_from_its_batch(workers):
+    queue, proxy = Queue(workers.admin, lease_seconds=10 * SHORT_LEASE_SECONDS), workers.proxy()
+    workers.send(queue, {"body": WAITING}, {"body": "sleep 600"})
+    proxy.inject("settlements", only_if(extended_receipts, problem(503, "overloaded")))
+    worker = workers.start(queue.name, "/dev/stdin", "--concurrency", "2", "--grace", "0s", shell=["sh"])
+    eventually("an extension fails", lambda: proxy.exchanges("settlements"))
+
+    workers.finish()
+    [ack] = eventually("the first job is acknowledged", lambda: proxy.settlements("ack", "done"))
+    [running] = {message["receipt"] for _, message in proxy.deliveries()} - {ack["receipt"]}
+    eventually(
+        "the other extension is retried alone",
+        lambda: [running] in map(extended_receipts, proxy.exchanges("settlements")[-1:]),
+    )
+
+    proxy.inject("settlements", None)
+    eventually("its lease is extended", lambda: proxy.settlements("extend", "done"))
+    assert proxy.settlements("extend", "lost") == []
     stop(worker)
 
 
