@@ -254,7 +254,7 @@ pub enum BrokerError {
     },
     /// The operation timed out or did not reach a quorum.
     #[error(
-        "the broker's storage did not confirm the operation; retry, and check GET /v1/cluster for the cause"
+        "a disk is slow, the broker is overloaded or, in a cluster, too many nodes are down; retry, and check GET /v1/cluster for the cause"
     )]
     NotEnoughReplicas {
         /// Whether the operation may have taken effect.

@@ -30,9 +30,9 @@ use tertulia_replication::operations::send::{
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_security::encryption::conceal_dedup_key;
 
-const UNKNOWN_OUTCOME_MESSAGE: &str = "the broker's storage did not confirm the message in time, \
-    so it may or may not be delivered; send it again, which may create a duplicate unless both \
-    sends use the same Idempotency-Key or dedup_id";
+const UNKNOWN_OUTCOME_MESSAGE: &str = "the message may or may not be delivered because a disk is \
+    slow, the broker is overloaded or, in a cluster, too many nodes are down; send it again, which \
+    may create a duplicate unless both sends use the same Idempotency-Key or dedup_id";
 
 /// A message to send or publish.
 #[derive(Clone, Debug)]

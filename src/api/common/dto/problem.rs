@@ -91,7 +91,7 @@ impl Problem {
                 "nothing was stored because a disk is slow, the broker is overloaded or, in a cluster, too many nodes are down; retry, and check GET /v1/cluster for the cause, or /readyz if that also fails"
             }
             Some(Outcome::Unknown) => {
-                "the operation may or may not have taken effect because the broker's storage did not confirm it in time; retry the request"
+                "the operation may or may not have taken effect because a disk is slow, the broker is overloaded or, in a cluster, too many nodes are down; retry the request"
             }
             None => {
                 "the request failed because a disk is slow, the broker is overloaded or, in a cluster, too many nodes are down; retry, and check GET /v1/cluster for the cause, or /readyz if that also fails"
