@@ -205,6 +205,8 @@ def ignore_reason(check, message, request_body, status, response_body):
         return "a settlement reports an invalid item in its result, and applies the others"
     if check == "use_after_free" and re.search(r"`DELETE /v1/\w+/\S+/(sessions|api-keys|messages)[`?]", message):
         return "deleting a collection empties it, and it can still be listed"
+    if status == 405 and "use `GET /v1/users/me`" in response_body:
+        return "a literal path takes precedence over a template, as in OpenAPI"
     if check == "ignored_auth" and status == 429:
         return "failed authentication attempts are rate limited"
     if check == "positive_data_acceptance" and status in (400, 412, 413, 422):
@@ -222,6 +224,8 @@ class Findings:
         self.called, self.succeeded = set(), set()
         self.phases, self.checks = collections.Counter(), 0
         self.ignored, self.failures = collections.Counter(), {}
+        # The paths of the sessions that do not belong to ADMIN, who makes all requests.
+        self.foreign_sessions = set()
 
     def match_operation(self, request):
         """Returns the operation that matches the request's method and path, or None."""
@@ -239,6 +243,8 @@ class Findings:
                 if 200 <= (exchange.get("response") or {}).get("status_code", 0) < 300:
                     self.succeeded.add(operation.id)
                     writes += operation.method != "GET"
+                    if operation.id == "create_session":
+                        self.add_session(exchange)
             for check in recorder.get("checks", {}).get(case, []):
                 self.checks += 1
                 # Schemathesis knows only that a DELETE of the same path removes a resource. An API key has a second
@@ -248,11 +254,18 @@ class Findings:
                 elif check["status"] == "failure":
                     self.add_failure(check, exchange, operation)
 
+    def add_session(self, exchange):
+        session = json.loads(decode_body(exchange["response"]))
+        if session["username"] != ADMIN:
+            self.foreign_sessions.add(f"/v1/sessions/{session['session_id']}")
+
     def add_failure(self, check, exchange, operation):
         request, response = exchange["request"], exchange.get("response") or {}
         status, response_body = response.get("status_code"), decode_body(response)
         failure = check["failure_info"]["failure"]
         reason = ignore_reason(check["name"], failure["message"], decode_body(request), status, response_body)
+        if status == 404 and urllib.parse.urlsplit(request["uri"]).path in self.foreign_sessions:
+            reason = "a session belongs to the user in the body of its login, and only that user finds it"
         if reason:
             self.ignored[reason] += 1
             return
