@@ -1,16 +1,19 @@
 //! Extends the leases of a consumer, or of one receive, in batches.
 //!
-//! One request is in flight at a time, and the extensions that fall due meanwhile share the next.
-//! With a request each, they would all open a connection at once. A process that is short of CPU time
-//! would then finish none of the handshakes, and lose its leases.
+//! With a request each, the leases of one receive would all open a connection at once. A process that
+//! is short of CPU time would then finish none of the handshakes, and lose them.
+//!
+//! Batches do not wait for each other, and each tries every node at most once. An extension without
+//! a definite result then joins a new batch, unless its lease has stopped waiting for it.
 
 use crate::error::{Error, RequestError};
 use crate::response::Response;
 use crate::source::Source;
-use crate::transport::Transport;
+use crate::transport::{Route, Transport};
 use crate::{retry, settlement};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tertulia_api_types::settlements::{ExtendItem, SettlementRequest, SettlementResult};
 use tertulia_base::env::{Spawn as _, SystemSpawn};
@@ -18,143 +21,170 @@ use tertulia_base::limits::SETTLEMENT_BATCH_MAX;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
-/// Queues extensions for a background task, which ends after this handle is dropped.
+/// How long the first extension of a batch waits for others.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+
+/// Groups extensions into batches, and starts a task for each batch.
 pub(crate) struct Extender {
     pub transport: Arc<Transport>,
     pub source: Source,
-    /// Set by the first extension, because most leases are settled before they need one.
-    queue: OnceLock<mpsc::Sender<Extension>>,
+    /// Accepts extensions for the latest batch, until that is full or has been sent.
+    open_batch: Mutex<Option<mpsc::Sender<Extension>>>,
 }
 
 impl Extender {
     pub(crate) fn new(transport: Arc<Transport>, source: Source) -> Self {
-        Self { transport, source, queue: OnceLock::new() }
+        Self { transport, source, open_batch: Mutex::default() }
     }
 
     /// Retries an extension until it has a definite result, or this future is dropped.
     pub(crate) async fn extend(&self, item: ExtendItem) -> Result<SettlementResult, Error> {
-        let (reply, result) = oneshot::channel();
-        let queue = self.queue.get_or_init(|| self.spawn_task());
+        let mut attempt: u32 = 1;
+        loop {
+            let (reply, result) = oneshot::channel();
+            self.add(Extension { item: item.clone(), attempt, reply });
 
-        // Both steps fail only if the runtime of the task has shut down.
-        queue.send(Extension { item, reply }).await.map_err(|_| Error::Unconfirmed)?;
-        result.await.unwrap_or(Err(Error::Unconfirmed))
+            match result.await {
+                Ok(result) => return result,
+                Err(_) => attempt = attempt.saturating_add(1),
+            }
+        }
     }
 
-    fn spawn_task(&self) -> mpsc::Sender<Extension> {
-        let (sender, queue) = mpsc::channel(SETTLEMENT_BATCH_MAX);
-        let task = Task {
-            transport: self.transport.clone(),
-            source: self.source.clone(),
-            queue,
-            batch: Vec::new(),
+    fn add(&self, extension: Extension) {
+        let mut open_batch = self.open_batch.lock();
+        let first = match &*open_batch {
+            Some(sender) => sender.try_send(extension).err().map(|error| error.into_inner()),
+            None => Some(extension),
         };
+        let Some(first) = first else { return };
 
-        SystemSpawn.task(Box::pin(task.run()));
-        sender
+        let (sender, others) = mpsc::channel(SETTLEMENT_BATCH_MAX - 1);
+        *open_batch = Some(sender);
+
+        let transport = self.transport.clone();
+        let batch = Batch { transport, source: self.source.clone(), extensions: vec![first] };
+        SystemSpawn.task(Box::pin(batch.run(others)));
     }
 }
 
 struct Extension {
     item: ExtendItem,
+    /// Counts from 1.
+    attempt: u32,
+    /// Dropping it starts the next attempt. It is closed once the job has ended or the lease has
+    /// expired.
     reply: oneshot::Sender<Result<SettlementResult, Error>>,
 }
 
-impl Extension {
-    /// Returns whether the lease has stopped waiting, because its job has ended or it has expired.
-    fn is_canceled(&self) -> bool {
-        self.reply.is_closed()
-    }
+/// Why a round of attempts has no response.
+enum RoundError {
+    /// No lease is waiting for it anymore.
+    Canceled,
+    Transient(RequestError),
+    Permanent(RequestError),
 }
 
-struct Task {
+struct Batch {
     transport: Arc<Transport>,
     source: Source,
-    queue: mpsc::Receiver<Extension>,
-    /// The extensions of the next request. They stay until they have a definite result.
-    batch: Vec<Extension>,
+    /// The extensions that have no definite result yet.
+    extensions: Vec<Extension>,
 }
 
-impl Task {
-    async fn run(mut self) {
-        let mut failures: u32 = 0;
-        while let Some(lease) = self.fill_batch().await {
-            let route = self.transport.route();
-            match self.post(lease).await {
-                Ok(Some(response)) => self.reply(&response),
-                Ok(None) => continue,
-                Err(error) => self.fail(&error.into()),
-            }
+impl Batch {
+    async fn run(mut self, others: mpsc::Receiver<Extension>) {
+        self.collect(others).await;
+        let seconds = self.extensions.iter().map(|extension| extension.item.lease_seconds).min();
+        let Some(seconds) = seconds else { return };
+        let shortest_lease = Duration::from_secs(seconds.unsigned_abs().into());
 
-            if self.batch.is_empty() {
-                failures = 0;
-                continue;
+        let route = self.transport.route();
+        match self.post(shortest_lease).await {
+            Ok(response) => {
+                self.reply(&response);
+                self.back_off(route, None, shortest_lease).await;
             }
-
-            // A node that is cut off from the others would give this response forever.
-            failures = failures.saturating_add(1);
-            if failures > 1 {
-                self.transport.move_on(route);
+            Err(RoundError::Transient(error)) => {
+                self.back_off(route, Some(&error), shortest_lease).await;
             }
-            sleep(settlement::limit_delay(retry::delay(failures, None), lease)).await;
+            Err(RoundError::Permanent(error)) => self.fail(&error),
+            Err(RoundError::Canceled) => {}
         }
     }
 
-    /// Waits until the batch has an extension that is still wanted, and returns the shortest lease
-    /// in it. Returns `None` once the [`Extender`] is gone.
-    async fn fill_batch(&mut self) -> Option<Duration> {
-        loop {
-            while self.batch.len() < SETTLEMENT_BATCH_MAX
-                && let Ok(extension) = self.queue.try_recv()
-            {
-                self.batch.push(extension);
-            }
-            self.batch.retain(|extension| !extension.is_canceled());
+    async fn collect(&mut self, mut others: mpsc::Receiver<Extension>) {
+        sleep(BATCH_DELAY).await;
 
-            match self.batch.iter().map(|extension| extension.item.lease_seconds).min() {
-                Some(seconds) => return Some(Duration::from_secs(seconds.unsigned_abs().into())),
-                None => self.batch.push(self.queue.recv().await?),
-            }
+        others.close();
+        while let Some(extension) = others.recv().await {
+            self.extensions.push(extension);
         }
+
+        // A canceled extension would keep its message from other consumers.
+        self.extensions.retain(|extension| !extension.reply.is_closed());
     }
 
-    /// Sends the batch, however long an outage lasts. Returns `None` instead of repeating an
-    /// extension that has been canceled, which would keep its message from other consumers.
-    async fn post(&self, lease: Duration) -> Result<Option<Response>, RequestError> {
-        let items = self.batch.iter().map(|extension| extension.item.clone().into()).collect();
-        let body = SettlementRequest { extend: Some(items), ..SettlementRequest::default() };
-        let request = settlement::request(&self.source, &body, lease);
+    async fn post(&mut self, shortest_lease: Duration) -> Result<Response, RoundError> {
+        let items = self.extensions.iter().map(|extension| extension.item.clone().into());
+        let body =
+            SettlementRequest { extend: Some(items.collect()), ..SettlementRequest::default() };
+        let request = settlement::request(&self.source, &body, shortest_lease);
 
-        let is_stale = AtomicBool::new(false);
-        let policy = |error: &RequestError| {
-            if self.batch.iter().any(Extension::is_canceled) {
-                is_stale.store(true, Ordering::Relaxed);
-                return None;
+        // The transport consults the policy only if a retry may succeed.
+        let is_transient = AtomicBool::new(false);
+        let give_up = |_: &RequestError| {
+            is_transient.store(true, Ordering::Relaxed);
+            None
+        };
+        let all_canceled = async {
+            for extension in &mut self.extensions {
+                extension.reply.closed().await;
             }
-            Some(settlement::limit_delay(retry::backoff(error), lease))
         };
 
-        match self.transport.call(&request, &policy, None).await {
-            Ok(response) => Ok(Some(response)),
-            Err(_) if is_stale.load(Ordering::Relaxed) => Ok(None),
-            Err(error) => Err(error),
+        let result = tokio::select! {
+            biased;
+            () = all_canceled => return Err(RoundError::Canceled),
+            result = self.transport.call(&request, &give_up, None) => result,
+        };
+        if is_transient.load(Ordering::Relaxed) {
+            result.map_err(RoundError::Transient)
+        } else {
+            result.map_err(RoundError::Permanent)
         }
     }
 
-    /// Passes on the definite results, and leaves the other extensions in the batch.
+    /// Passes on the definite results, and keeps the other extensions.
     fn reply(&mut self, response: &Response) {
         let mut results = settlement::definite_results(response);
-        for extension in std::mem::take(&mut self.batch) {
+        for extension in std::mem::take(&mut self.extensions) {
             match results.next().flatten() {
                 Some(result) => _ = extension.reply.send(result),
-                None => self.batch.push(extension),
+                None => self.extensions.push(extension),
             }
         }
     }
 
-    fn fail(&mut self, error: &Error) {
-        for extension in self.batch.drain(..) {
-            _ = extension.reply.send(Err(error.clone()));
+    fn fail(self, error: &RequestError) {
+        for extension in self.extensions {
+            _ = extension.reply.send(Err(error.clone().into()));
         }
+    }
+
+    /// Drops the remaining extensions after a common delay, so that they are retried together.
+    async fn back_off(self, route: Route, error: Option<&RequestError>, shortest_lease: Duration) {
+        let Some(failures) = self.extensions.iter().map(|extension| extension.attempt).max() else {
+            return;
+        };
+
+        // A round does not fail over after an internal error or a proxy's page. It does not after
+        // indefinite results either, which a node that is cut off from the others gives forever.
+        if error.map_or(failures > 1, |error| !error.is_unavailable()) {
+            self.transport.move_on(route);
+        }
+
+        let retry_after = error.and_then(RequestError::response).and_then(Response::retry_after);
+        sleep(settlement::limit_delay(retry::delay(failures, retry_after), shortest_lease)).await;
     }
 }

@@ -326,7 +326,10 @@ def test_extension_of_a_finished_job_is_dropped_from_its_batch(workers):
     workers.send(queue, {"body": WAITING}, {"body": "sleep 600"})
     proxy.inject("settlements", only_if(extended_receipts, problem(503, "overloaded")))
     worker = workers.start(queue.name, "/dev/stdin", "--concurrency", "2", "--grace", "0s", shell=["sh"])
-    eventually("an extension fails", lambda: proxy.exchanges("settlements"))
+    eventually(
+        "a batch with both extensions fails",
+        lambda: any(len(extended_receipts(exchange)) == 2 for exchange in proxy.exchanges("settlements")),
+    )
 
     workers.finish()
     [ack] = eventually("the first job is acknowledged", lambda: proxy.settlements("ack", "done"))
@@ -339,6 +342,29 @@ def test_extension_of_a_finished_job_is_dropped_from_its_batch(workers):
     proxy.inject("settlements", None)
     eventually("its lease is extended", lambda: proxy.settlements("extend", "done"))
     assert proxy.settlements("extend", "lost") == []
+    stop(worker)
+
+
+def test_lease_that_cannot_be_extended_holds_up_no_other(workers):
+    queue, proxy = Queue(workers.admin, lease_seconds=10 * SHORT_LEASE_SECONDS), workers.proxy()
+    queue.fill(1)
+    worker = workers.start(queue.name, WAITING, "--concurrency", "2", "--grace", "0s")
+    [(_, first)] = eventually("the first job starts", proxy.deliveries)
+
+    async def leave_the_first_unknown(exchange, forward):
+        if extended_receipts(exchange) == [first["receipt"]]:
+            return await problem(503, "not-enough-replicas")(exchange, forward)
+        await forward()
+        for result in exchange.results:
+            if result["receipt"] == first["receipt"]:
+                result["status"] = "unknown"
+
+    proxy.inject("settlements", only_if(extended_receipts, leave_the_first_unknown))
+    eventually("the first extension fails", lambda: proxy.exchanges("settlements"))
+    workers.send(queue, {"body": "second"})
+
+    eventually("the second lease is extended", lambda: proxy.settlements("extend", "done"))
+    assert "stopping the command" not in workers.log()
     stop(worker)
 
 
