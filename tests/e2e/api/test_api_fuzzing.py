@@ -207,6 +207,8 @@ def ignore_reason(check, message, request_body, status, response_body):
         return "deleting a collection empties it, and it can still be listed"
     if status == 405 and "use `GET /v1/users/me`" in response_body:
         return "a literal path takes precedence over a template, as in OpenAPI"
+    if check == "ensure_resource_availability" and '"code":"work-not-found"' in response_body:
+        return "the new user exists, but not the work that the request names"
     if check == "ignored_auth" and status == 429:
         return "failed authentication attempts are rate limited"
     if check == "positive_data_acceptance" and status in (400, 412, 413, 422):
@@ -214,6 +216,18 @@ def ignore_reason(check, message, request_body, status, response_body):
             if any(re.search(pattern, response_body) for pattern in patterns):
                 return reason
     return None
+
+
+def is_valid_raw_send(request, message):
+    """Returns whether a raw send is reported only for its body, or for lacking credentials that it has."""
+    # Schemathesis lists several violations as "- body: ...", and writes a single one as "in body - ...".
+    violations = re.findall(r"(?m)(?:^ +- |Invalid component: in )(.*)$", message)
+    allowed = ("body",)
+    if "authorization" in map(str.lower, request["headers"]):
+        allowed += ("header: violates `required` (was Authorization)",)
+
+    is_raw = urllib.parse.urlsplit(request["uri"]).path.endswith("/raw-messages")
+    return is_raw and violations and all(violation.startswith(allowed) for violation in violations)
 
 
 class Findings:
@@ -266,6 +280,8 @@ class Findings:
         reason = ignore_reason(check["name"], failure["message"], decode_body(request), status, response_body)
         if status == 404 and urllib.parse.urlsplit(request["uri"]).path in self.foreign_sessions:
             reason = "a session belongs to the user in the body of its login, and only that user finds it"
+        if check["name"] == "negative_data_rejection" and is_valid_raw_send(request, failure["message"]):
+            reason = "a raw body can be anything, but generated clients need a schema for JSON"
         if reason:
             self.ignored[reason] += 1
             return
