@@ -1,5 +1,6 @@
 """A backlog is read from the disk once, in large pieces."""
 
+import contextlib
 import re
 from pathlib import Path
 
@@ -12,10 +13,23 @@ BATCH = 100
 BATCHES = 60
 
 
-def reads(node):
-    """Returns the bytes that the node has read so far, and its number of reads."""
-    counters = Path(f"/proc/{node.process.pid}/io").read_text()
+def read_counters(task):
+    """Returns the bytes that a process or thread has read so far, and its number of reads."""
+    counters = (task / "io").read_text()
     return [int(re.search(rf"{name}: (\d+)", counters)[1]) for name in ("rchar", "syscr")]
+
+
+def reads(node):
+    """Leaves out the thread that reclaims disk space, which copies what remains of a backlog every 10 seconds."""
+    process = Path(f"/proc/{node.process.pid}")
+    [reclaimer] = [thread for thread in process.glob("task/*") if thread_name(thread) == "store-tables"]
+    return [total - part for total, part in zip(read_counters(process), read_counters(reclaimer), strict=True)]
+
+
+def thread_name(thread):
+    """Returns None if the thread has exited."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        return (thread / "comm").read_text().strip()
 
 
 @pytest.mark.gate
