@@ -4,13 +4,13 @@ use crate::config::{Config, ConfigError, Trust, bearer};
 use crate::consumer::Consumer;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, RequestError};
-use crate::extender::Extender;
 use crate::isolation::Isolation;
 use crate::lease::Lease;
 use crate::message::{Failure, Message};
 use crate::request::{Request, random_key};
 use crate::response::{InvalidResponse, Response};
 use crate::retry;
+use crate::settler::Settler;
 use crate::source::Source;
 use crate::token::TokenSource;
 use crate::transport::Transport;
@@ -299,9 +299,9 @@ impl Client {
         let response: ReceiveResponse =
             self.call(&Request::receive(&source, options)).await?.json()?;
 
-        let extender = Arc::new(Extender::new(self.transport.clone(), source));
+        let settler = Arc::new(Settler::new(self.transport.clone(), source));
         let deliveries = response.messages.into_iter().map(|fields| {
-            let lease = Lease::new(extender.clone(), &fields, Duration::ZERO);
+            let lease = Lease::new(settler.clone(), &fields, Duration::ZERO);
             (Message::from(fields), lease)
         });
         Ok(deliveries.collect())

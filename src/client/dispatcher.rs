@@ -2,12 +2,12 @@
 
 use crate::error::Error;
 use crate::event::Event;
-use crate::extender::Extender;
 use crate::isolation::Permit;
 use crate::job::{Job, Start};
 use crate::lease::Lease;
 use crate::message::Message;
 use crate::poller::Poller;
+use crate::settler::Settler;
 use crate::worker::Worker;
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) struct Dispatcher<'a> {
     worker: &'a Arc<Worker>,
     poller: Poller<'a>,
-    extender: Arc<Extender>,
+    settler: Arc<Settler>,
     jobs: JoinSet<()>,
     /// A repeated poll returns leases that are partly used, so a single lease can understate the
     /// queue's setting.
@@ -33,7 +33,7 @@ impl<'a> Dispatcher<'a> {
         Self {
             worker,
             poller: Poller::new(worker),
-            extender: Arc::new(Extender::new(worker.transport.clone(), worker.source.clone())),
+            settler: Arc::new(Settler::new(worker.transport.clone(), worker.source.clone())),
             jobs: JoinSet::new(),
             longest_lease: Duration::ZERO,
             expects_suspect: false,
@@ -100,7 +100,7 @@ impl<'a> Dispatcher<'a> {
         let shared = Arc::new(shared);
 
         for fields in messages {
-            let lease = Lease::new(self.extender.clone(), &fields, self.longest_lease);
+            let lease = Lease::new(self.settler.clone(), &fields, self.longest_lease);
             self.longest_lease = lease.duration;
 
             let (start, permit) = match exclusive.take_if(|_| is_suspect(&fields)) {

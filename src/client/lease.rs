@@ -1,9 +1,8 @@
 //! Extends and settles the lease of one message.
 
-use crate::error::{Error, RequestError};
-use crate::extender::Extender;
+use crate::error::Error;
 use crate::message::{Failure, Outcome};
-use crate::{retry, settlement};
+use crate::settler::{OnOutage, Settler};
 use std::fmt;
 use std::future::pending;
 use std::pin::pin;
@@ -19,17 +18,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// How long [`Lease::ack`] and [`Lease::release`] retry, unless the lease is longer.
 const SETTLEMENT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of responses without a definite result that counts as an outage.
-const INDEFINITE_RESULTS_MAX: u32 = 3;
-
-/// Called whenever a request has failed on every node, before it is retried.
-type OnOutage<'a> = dyn Fn(Error) + Sync + 'a;
 
 /// The exclusive right to process a message. A lease that is dropped expires, which counts as a
 /// failed delivery.
 pub struct Lease {
     /// Shared with the other leases of the consumer, or of the receive.
-    extender: Arc<Extender>,
+    settler: Arc<Settler>,
     receipt: String,
     /// The duration by which the lease is extended, in whole seconds.
     pub(crate) duration: Duration,
@@ -52,7 +46,7 @@ impl Lease {
     /// Returns the lease of a message that has just been received. Its extensions are as long as
     /// the time that remains of it, but at least `duration_min`.
     pub(crate) fn new(
-        extender: Arc<Extender>,
+        settler: Arc<Settler>,
         message: &ReceivedMessage,
         duration_min: Duration,
     ) -> Self {
@@ -60,7 +54,7 @@ impl Lease {
         let seconds = (remaining_ms.saturating_add(999) / 1_000).clamp(1, LEASE_SECONDS_MAX);
 
         Self {
-            extender,
+            settler,
             receipt: message.receipt.clone().unwrap_or_default(),
             duration: millis(seconds * 1_000).max(duration_min),
             expiry: Instant::now() + millis(remaining_ms),
@@ -119,7 +113,7 @@ impl Lease {
 
     async fn extend(&mut self) -> Result<(), Error> {
         let item = self.extension(self.duration, self.fails_on_expiry);
-        let result = self.extender.extend(item).await?;
+        let result = self.settler.extend(item).await?;
         self.expiry = Instant::now() + result.lease_remaining_ms.map_or(self.duration, millis);
         Ok(())
     }
@@ -158,7 +152,7 @@ impl Lease {
             None => SettlementRequest::ack([self.receipt.clone()]),
             Some(failure) => self.release_request(failure),
         };
-        self.post(&body, on_outage).await
+        self.settler.settle(&body, self.duration, on_outage).await
     }
 
     fn release_request(&self, failure: &Failure) -> SettlementRequest {
@@ -188,37 +182,6 @@ impl Lease {
             receipt: self.receipt.clone(),
             lease_seconds: seconds.min(LEASE_SECONDS_MAX),
             fail_on_expiry: (!fails_on_expiry).then_some(false),
-        }
-    }
-
-    /// Repeats a settlement request for this lease until it has a definite result.
-    async fn post(&self, body: &SettlementRequest, on_outage: &OnOutage<'_>) -> Result<(), Error> {
-        let Extender { transport, source, .. } = &*self.extender;
-        let request = settlement::request(source, body, self.duration);
-        let policy = |error: &RequestError| {
-            if transport.is_outage(error) {
-                on_outage(error.clone().into());
-            }
-            Some(settlement::limit_delay(retry::backoff(error), self.duration))
-        };
-
-        let mut failures: u32 = 0;
-        loop {
-            let route = transport.route();
-            let response = transport.call(&request, &policy, None).await?;
-            if let Some(result) = settlement::definite_results(&response).next().flatten() {
-                return result.map(drop);
-            }
-
-            // A node that is cut off from the others would give this response forever.
-            failures = failures.saturating_add(1);
-            if failures > 1 {
-                transport.move_on(route);
-            }
-            if failures >= INDEFINITE_RESULTS_MAX {
-                on_outage(Error::Unconfirmed);
-            }
-            sleep(settlement::limit_delay(retry::delay(failures, None), self.duration)).await;
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Extends the leases of a consumer, or of one receive, in batches.
+//! Extends and settles the leases of a consumer, or of one receive.
 //!
-//! With a request each, the leases of one receive would all open a connection at once. A process that
-//! is short of CPU time would then finish none of the handshakes, and lose them.
+//! Extensions are sent in batches. With a request each, the leases of one receive would all open a
+//! connection at once. A process that is short of CPU time would then finish none of the handshakes,
+//! and lose them.
 //!
 //! Batches do not wait for each other, and each tries every node at most once. An extension without
 //! a definite result then joins a new batch, unless its lease has stopped waiting for it.
@@ -23,18 +24,54 @@ use tokio::time::sleep;
 
 /// How long the first extension of a batch waits for others.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// The number of responses without a definite result that counts as an outage.
+const INDEFINITE_RESULTS_MAX: u32 = 3;
 
-/// Groups extensions into batches, and starts a task for each batch.
-pub(crate) struct Extender {
-    pub transport: Arc<Transport>,
-    pub source: Source,
+/// Called whenever a request has failed on every node, before it is retried.
+pub(crate) type OnOutage<'a> = dyn Fn(Error) + Sync + 'a;
+
+/// Sends settlement requests, and repeats them until they have a definite result.
+pub(crate) struct Settler {
+    transport: Arc<Transport>,
+    source: Source,
     /// Accepts extensions for the latest batch, until that is full or has been sent.
     open_batch: Mutex<Option<mpsc::Sender<Extension>>>,
 }
 
-impl Extender {
+impl Settler {
     pub(crate) fn new(transport: Arc<Transport>, source: Source) -> Self {
         Self { transport, source, open_batch: Mutex::default() }
+    }
+
+    /// Retries a request for one lease, which lasts `lease`, until it has a definite result.
+    pub(crate) async fn settle(
+        &self,
+        body: &SettlementRequest,
+        lease: Duration,
+        on_outage: &OnOutage<'_>,
+    ) -> Result<(), Error> {
+        let request = settlement::request(&self.source, body, lease);
+        let policy = |error: &RequestError| {
+            if self.transport.is_outage(error) {
+                on_outage(error.clone().into());
+            }
+            Some(settlement::limit_delay(retry::backoff(error), lease))
+        };
+
+        let mut failures: u32 = 0;
+        loop {
+            let route = self.transport.route();
+            let response = self.transport.call(&request, &policy, None).await?;
+            if let Some(result) = settlement::definite_results(&response).next().flatten() {
+                return result.map(drop);
+            }
+
+            failures = failures.saturating_add(1);
+            if failures >= INDEFINITE_RESULTS_MAX {
+                on_outage(Error::Unconfirmed);
+            }
+            back_off(&self.transport, route, failures, None, lease).await;
+        }
     }
 
     /// Retries an extension until it has a definite result, or this future is dropped.
@@ -66,6 +103,25 @@ impl Extender {
         let batch = Batch { transport, source: self.source.clone(), extensions: vec![first] };
         SystemSpawn.task(Box::pin(batch.run(others)));
     }
+}
+
+/// Waits before the next attempt for a `lease`, and leaves `route` if the transport would not. The last
+/// attempt failed with `error`, or had no definite result.
+async fn back_off(
+    transport: &Transport,
+    route: Route,
+    failures: u32,
+    error: Option<&RequestError>,
+    lease: Duration,
+) {
+    // A round does not fail over after an internal error or a proxy's page. It does not after
+    // indefinite results either, which a node that is cut off from the others gives forever.
+    if error.map_or(failures > 1, |error| !error.is_unavailable()) {
+        transport.move_on(route);
+    }
+
+    let retry_after = error.and_then(RequestError::response).and_then(Response::retry_after);
+    sleep(settlement::limit_delay(retry::delay(failures, retry_after), lease)).await;
 }
 
 struct Extension {
@@ -103,10 +159,10 @@ impl Batch {
         match self.post(shortest_lease).await {
             Ok(response) => {
                 self.reply(&response);
-                self.back_off(route, None, shortest_lease).await;
+                self.retry(route, None, shortest_lease).await;
             }
             Err(RoundError::Transient(error)) => {
-                self.back_off(route, Some(&error), shortest_lease).await;
+                self.retry(route, Some(&error), shortest_lease).await;
             }
             Err(RoundError::Permanent(error)) => self.fail(&error),
             Err(RoundError::Canceled) => {}
@@ -173,18 +229,9 @@ impl Batch {
     }
 
     /// Drops the remaining extensions after a common delay, so that they are retried together.
-    async fn back_off(self, route: Route, error: Option<&RequestError>, shortest_lease: Duration) {
-        let Some(failures) = self.extensions.iter().map(|extension| extension.attempt).max() else {
-            return;
-        };
-
-        // A round does not fail over after an internal error or a proxy's page. It does not after
-        // indefinite results either, which a node that is cut off from the others gives forever.
-        if error.map_or(failures > 1, |error| !error.is_unavailable()) {
-            self.transport.move_on(route);
+    async fn retry(self, route: Route, error: Option<&RequestError>, shortest_lease: Duration) {
+        if let Some(failures) = self.extensions.iter().map(|extension| extension.attempt).max() {
+            back_off(&self.transport, route, failures, error, shortest_lease).await;
         }
-
-        let retry_after = error.and_then(RequestError::response).and_then(Response::retry_after);
-        sleep(settlement::limit_delay(retry::delay(failures, retry_after), shortest_lease)).await;
     }
 }
