@@ -10,6 +10,7 @@ use crate::directed::{
 };
 use crate::dns::machine_at;
 use crate::faults::Fault;
+use crate::operator::RESTART_ADVICE;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,6 +26,7 @@ smoke_tests! {
     copy_of_running_member_exits: check_rule(Rule::OnlyConfirmedProcessesSpeak, copy_running);
     copies_of_stopped_cluster_leave_it_alone:
         check_rule(Rule::MovingMajoritiesWait, copy_all_stopped);
+    move_that_meets_a_copy_needs_a_restart: directed::run(3, SECOND, copy_during_move);
 }
 
 slow_tests! {
@@ -200,6 +202,27 @@ async fn copy_stopped(script: Rc<Script>) -> TestResult {
         other => return Err(format!("the old directory should not have started: {other:?}")),
     }
     expect_cluster(&script, &[spare, 0, 1], &ids).await
+}
+
+/// To the moving member, the copy of another one looks like a majority at new addresses.
+async fn copy_during_move(script: Rc<Script>) -> TestResult {
+    const MOVING: usize = 1;
+    let setup = snapshot(&script, ORIGINAL).await;
+    let ids = prepare(&script).await?;
+    let kill = Fault::Kill { node: ORIGINAL, down_ms: UNTIL_HEALED_MS };
+    script.inject(vec![kill, Fault::Move { node: MOVING, down_ms: 101 }]).await;
+    let spare = start(&script, setup).await;
+    expect_exit(&script, spare, "is an outdated copy").await?;
+
+    let is_blocked = async || expect_waiting(&script, &[MOVING], RESTART_ADVICE).await;
+    eventually(RECOVERY_TIMEOUT, is_blocked).await?;
+    script.heal().await;
+    sleep(OBSERVATION).await;
+    is_blocked().await?;
+
+    script.inject(vec![Fault::Kill { node: MOVING, down_ms: 100 }]).await;
+    expect_originals(&script, &ids).await?;
+    expect_no_exit(&script)
 }
 
 async fn copy_all_running(script: Rc<Script>) -> TestResult {

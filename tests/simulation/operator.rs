@@ -6,7 +6,7 @@
 //! it resizes some clusters according to a plan.
 
 use crate::clock::sim_now;
-use crate::connection::Reply;
+use crate::connection::{ApiRequest, Connection, Reply};
 use crate::faults::has_exclusion;
 use crate::sometimes;
 use crate::workload::{Client, DRAIN_TIMEOUT, Shared};
@@ -20,6 +20,12 @@ const CLIENT_ID: u64 = 90;
 
 /// How long a restarted node may take to find out whether it is still a member.
 const MEMBERSHIP_CHECK_TIME: Duration = Duration::from_secs(6);
+
+/// How long a move may wait after the faults are cleared, before the operator asks for the reason.
+const MOVE_PATIENCE: Duration = Duration::from_secs(20);
+
+/// What a moving node says if it has seen a copy of another member, which looks like a second move.
+pub const RESTART_ADVICE: &str = "stop any copy of another member's data directory, and restart";
 
 /// The minimum number of members for a random drain or weight change. In a smaller cluster, a lost
 /// member could not be replaced after a drain.
@@ -110,6 +116,23 @@ fn random_change(layout: &Value, rng: &mut Xorshift, must_exclude: bool) -> Opti
         0 => Some(json!({ "kind": "drain", "node": node })),
         1 => Some(json!({ "kind": "set_weight", "node": node, "weight": 1 + rng.below(4) })),
         _ => None,
+    }
+}
+
+/// Restarts the nodes that ask for it because of a copy (MovingMajoritiesWait).
+async fn restart_blocked_moves(shared: &Rc<Shared>, seed: u64, nodes: usize) {
+    let mut connection = Connection::new(shared, seed, CLIENT_ID, nodes);
+    for index in 0..nodes {
+        let path = "/readyz";
+        let request =
+            ApiRequest { method: Method::GET, path, token: "", key: None, body: None, wait_s: 0 };
+        connection.pin_to(index);
+
+        if let Reply::Response(503, problem) = connection.call(request).await
+            && text(&problem["detail"]).contains(RESTART_ADVICE)
+        {
+            shared.restart_requests.borrow_mut().insert(index);
+        }
     }
 }
 
@@ -239,6 +262,9 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
         }
         if shared.is_healed.get() {
             let started = *waiting_since.get_or_insert(sim_now());
+            if sim_now() >= started + MOVE_PATIENCE && shared.had_copy_at_new_address.take() {
+                restart_blocked_moves(&shared, seed, nodes).await;
+            }
             assert!(
                 sim_now() < started + DRAIN_TIMEOUT,
                 "the layout did not converge after the faults were cleared"

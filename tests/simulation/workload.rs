@@ -94,6 +94,8 @@ pub struct Shared {
     pub survivor: Cell<Option<usize>>,
     /// The machines whose process the operator wants restarted.
     pub restart_requests: RefCell<BTreeSet<usize>>,
+    /// Whether a random fault has started a copy of a data directory at an address of its own.
+    pub had_copy_at_new_address: Cell<bool>,
     /// The machines whose node has not restarted yet, and may find its store unusable when it does.
     pub restarting: RefCell<BTreeSet<usize>>,
     /// Whether a majority of the clocks stays accurate.

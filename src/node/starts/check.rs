@@ -352,7 +352,10 @@ impl StartCheck<'_> {
         }
 
         if self.is_majority_moving() {
-            return Err("a majority of the members have new addresses");
+            return Err(
+                "it has seen a majority of the members at new addresses. If only this node has \
+                 moved, stop any copy of another member's data directory, and restart this node",
+            );
         }
         let has_seeds = self.settings.cluster.seeds.iter().any(|it| it != self.moves.address());
         if has_seeds && !leads_to_member {

@@ -200,6 +200,7 @@ impl Cluster {
             keeps_address: copy.kind == CopyKind::SameAddress,
             ..SpareSetup::default()
         };
+        self.shared.had_copy_at_new_address.update(|had_one| had_one || !setup.keeps_address);
         copy.spare = Some(self.start_spare(sim, setup));
     }
 
