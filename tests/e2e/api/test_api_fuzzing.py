@@ -85,6 +85,7 @@ EXPECTED_REJECTIONS = {
         r"current_password: (password is incorrect|changing your own password requires)",
         r"query\.new_owner: (allowed only|required) with `owned=transfer`",
         r"query\.new_owner: the new owner .*is the user being deleted",
+        r"path\.schedule: the schedule( is suspended|'s sender is disabled)",
         r"dead_letter_queue: .*dead-letter queue .*does not exist",
         r"dead_letter_queue: the chain of dead-letter queues",
         r"node: the (new )?node (is|was not found in the cluster|belongs to another cluster)",
