@@ -11,6 +11,9 @@ use time::format_description::well_known::Rfc3339;
 /// With the default, the first full minute is 40 s into the run.
 static WALL_START_MS: AtomicI64 = AtomicI64::new(1_780_000_000_000);
 
+/// The start of 2026. The broker takes a clock that shows an earlier time for one that was never set.
+const VALID_WALL_MS_MIN: u64 = 1_767_225_600_000;
+
 /// Shifts all clocks so that a full minute, at which schedules tick, is `ms` into the run. Call it
 /// once per process, before any clock is created.
 pub fn set_first_full_minute(ms: u64) {
@@ -96,6 +99,11 @@ impl SimClock {
     /// Steps the wall clock.
     pub fn step(&self, by_ms: i64) {
         self.apply(|state| state.wall_offset_ms += by_ms);
+    }
+
+    /// Returns whether the wall clock would count toward the cluster time after a step.
+    pub fn is_valid_after(&self, step_ms: i64) -> bool {
+        self.wall_ms().saturating_add_signed(step_ms) >= VALID_WALL_MS_MIN
     }
 
     /// Sets the drift in parts per million, starting at simulated time `now_ms`.

@@ -495,6 +495,17 @@ impl Cluster {
         is_designated_machine || !self.shared.has_accurate_clocks.get()
     }
 
+    /// Returns whether some member's clock still has a vote after a step of one machine's clock.
+    /// Otherwise each member would follow its own, and reject the sends of those that are ahead.
+    fn keeps_a_valid_clock(&self, index: usize, by_ms: i64) -> bool {
+        let is_valid_after_step = |(other, machine): (usize, &Machine)| {
+            let step_ms = if other == index { by_ms } else { 0 };
+            let is_relevant = other == index || machine.member.get().is_some();
+            is_relevant && machine.clock.is_valid_after(step_ms)
+        };
+        self.machines.len() == 1 || self.machines.iter().enumerate().any(is_valid_after_step)
+    }
+
     /// Injects a fault.
     pub fn inject(&self, sim: &mut Sim<'_>, fault: &Fault) {
         self.log(sim, &format!("fault {fault:?}"));
@@ -577,7 +588,9 @@ impl Cluster {
                 self.with_scratch(node, |it| it.fails_writes = true);
                 clear_after(ms);
             }
-            Fault::ClockStep { node, by_ms } if self.may_skew_clock(node) => {
+            Fault::ClockStep { node, by_ms }
+                if self.may_skew_clock(node) && self.keeps_a_valid_clock(node, by_ms) =>
+            {
                 self.machines[node].clock.step(by_ms)
             }
             Fault::ClockRate { node, fast_ppm } if self.may_skew_clock(node) => {
