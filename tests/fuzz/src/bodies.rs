@@ -40,8 +40,9 @@ pub fn check(input: &[u8]) {
     with_alloc_limit(bytes_max, || drop(decode::<SubscriptionConfig>(&body)));
     with_alloc_limit(bytes_max, || drop(decode::<UserPatch>(&body)));
     let publish = find_operation("POST", "/publishMessage").unwrap();
-    // An invalid UTF-8 byte expands to three bytes, in a buffer that grows by doubling.
-    let form = with_alloc_limit(2 * bytes_max, || read_form(&body));
+    // Decoding `+` and `%` takes up to three times the size of a value. Each invalid UTF-8 byte then
+    // expands to three, in a buffer that doubles from two to four times that size.
+    let form = with_alloc_limit(3 * bytes_max, || read_form(&body));
     for pairs in
         [form, with_alloc_limit(bytes_max, || read_json(publish, &body))].into_iter().flatten()
     {
