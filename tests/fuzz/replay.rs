@@ -89,6 +89,33 @@ fn invariants_hold_for_seeds_and_mutations() {
     assert!(failed.is_empty(), "fuzz targets failed: {failed:?}");
 }
 
+/// Checks the memory limits with one long string in the place of each `@`. The targets' allowances
+/// would hide the copies of a short one.
+#[test]
+fn long_strings_are_not_copied_into_errors() {
+    let cases = [
+        ("bodies", r#"{"@":0}"#),
+        ("bodies", r#""@""#),
+        ("bodies", r#"{"messages":"@"}"#),
+        ("bodies", r#"{"messages":[{"attributes":"@"}]}"#),
+        ("bodies", r#"{"messages":[{"attributes":{"@":0}}]}"#),
+        ("bodies", r#"{"messages":[{"delay_seconds":1e5,"group_id":null,"body":"@"}]}"#),
+        ("bodies", r#"{"lease_seconds":"@"}"#),
+        ("bodies", r#"{"ordering":"@"}"#),
+        ("bodies", r#"{"roles":["@"]}"#),
+        ("bodies", r#"{"roles":[{"admin":"@"}]}"#),
+        ("sqs_json", "AmazonSQS.SendMessage\n{\"MessageAttributes\":\"@\"}"),
+        ("sqs_json", "AmazonSQS.SendMessageBatch\n{\"Entries\":[{\"DelaySeconds\":\"@\"}]}"),
+    ];
+    // Serde quotes DEL with six characters, and the escape makes the parser copy the string.
+    let long_string = "\x7f".repeat(1 << 20) + "\\n";
+
+    for (target, template) in cases {
+        let _reporter = FailureReporter(target, template.as_bytes());
+        invariants::check(target, template.replace('@', &long_string).as_bytes());
+    }
+}
+
 #[test]
 fn cargo_fuzz_has_every_target() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz");

@@ -4,6 +4,7 @@ use crate::error::AwsError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tertulia_api_common::dto::short_errors;
 
 /// The maximum number of values in a request of either protocol. A value of a few bytes takes far
 /// more memory once it is decoded. A full batch has about 400.
@@ -21,17 +22,17 @@ pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, AwsError> {
     if has_too_many(body, |byte| byte == b',') {
         return Err(too_many_values());
     }
-    serde_json::from_slice(body).or_else(|_| {
+    short_errors::from_slice(body).or_else(|_| {
         // Tracking the path is slow, so it is done only to describe an error.
         let mut deserializer = serde_json::Deserializer::from_slice(body);
-        let value = serde_path_to_error::deserialize(&mut deserializer).map_err(to_aws_error)?;
+        let value = short_errors::with_path(&mut deserializer).map_err(to_aws_error)?;
         deserializer.end().map(|()| value).map_err(|error| malformed(&error))
     })
 }
 
 /// Decodes parameters that have the shape of a request body.
 pub(crate) fn decode_value<T: DeserializeOwned>(value: Value) -> Result<T, AwsError> {
-    serde_path_to_error::deserialize(value).map_err(to_aws_error)
+    short_errors::with_path(value).map_err(to_aws_error)
 }
 
 pub(crate) fn too_many_values() -> AwsError {

@@ -32,6 +32,7 @@ pub mod search;
 pub mod sessions;
 pub mod settings;
 pub mod settlements;
+pub mod short_errors;
 pub mod stats;
 pub mod subscriptions;
 pub mod topics;

@@ -34,15 +34,19 @@ pub fn check(input: &[u8]) {
         }
     }
     body.extend(suffix);
-    let bytes_max = 3 * body.len() + LIST_ALLOWANCE_BYTES;
+
+    // The normalized text, the parser's buffer for a string with escapes, which doubles as it
+    // grows, and the value.
+    let bytes_max = 4 * body.len() + LIST_ALLOWANCE_BYTES;
     with_alloc_limit(bytes_max, || drop(decode::<SendRequest>(&body)));
     with_alloc_limit(bytes_max, || drop(decode::<SettlementRequest>(&body)));
     with_alloc_limit(bytes_max, || drop(decode::<SubscriptionConfig>(&body)));
     with_alloc_limit(bytes_max, || drop(decode::<UserPatch>(&body)));
+
     let publish = find_operation("POST", "/publishMessage").unwrap();
     // Decoding `+` and `%` takes up to three times the size of a value. Each invalid UTF-8 byte then
     // expands to three, in a buffer that doubles from two to four times that size.
-    let form = with_alloc_limit(3 * bytes_max, || read_form(&body));
+    let form = with_alloc_limit(9 * body.len() + LIST_ALLOWANCE_BYTES, || read_form(&body));
     for pairs in
         [form, with_alloc_limit(bytes_max, || read_json(publish, &body))].into_iter().flatten()
     {

@@ -9,8 +9,8 @@ use tertulia_api_aws::sqs::dispatch::decode_only;
 
 /// Allowance in bytes for a form with the maximum number of parameters at the maximum depth.
 const TREE_ALLOWANCE_BYTES: usize = 6 << 20;
-/// An error may quote a string in escaped form before its message is truncated.
-const QUOTE_FACTOR: usize = 64;
+/// The copies of a string: the body, the parser's buffer, which doubles as it grows, and the value.
+const COPIES_MAX: usize = 4;
 
 /// Interprets the input's first line as the `X-Amz-Target` header, and the rest as the body.
 pub fn check_json(input: &[u8]) {
@@ -35,7 +35,7 @@ fn is_accepted(target: Option<&[u8]>, body: &[u8]) -> bool {
 
 /// Returns whether `decode` accepts the body.
 fn check_decoder(body: &[u8], decode: impl FnOnce() -> Result<(), AwsError>) -> bool {
-    let bytes_max = QUOTE_FACTOR * body.len() + TREE_ALLOWANCE_BYTES;
+    let bytes_max = COPIES_MAX * body.len() + TREE_ALLOWANCE_BYTES;
     let result = with_alloc_limit(bytes_max, decode);
     if let Err(error) = &result {
         assert!(error.is_sender_fault() && error.message.chars().count() < 1_000, "{error}");

@@ -4,6 +4,7 @@ pub use crate::dto::lenient::Nulls;
 use crate::dto::lenient::{normalize, repair_values};
 use crate::dto::mismatch::Shape;
 use crate::dto::problem::Problem;
+use crate::dto::short_errors::{from_slice, with_path};
 use crate::dto::validate::{Validate, Violations};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
@@ -35,7 +36,7 @@ pub fn decode_with<T: Validate>(bytes: &[u8], nulls: Nulls) -> Result<T, Problem
     // Generated Go clients send `null` for an omitted body.
     let is_absent = bytes.is_empty() || bytes.trim_ascii() == b"null";
     let bytes = if is_absent && T::IS_BODY_OPTIONAL { b"{}" } else { bytes };
-    let value = match serde_json::from_slice::<Body<T>>(bytes) {
+    let value = match from_slice::<Body<T>>(bytes) {
         Ok(Body(value)) => value,
         Err(_) => parse_leniently(check_json::<T>(bytes)?, nulls)?,
     };
@@ -78,13 +79,15 @@ fn syntax_error(error: &serde_json::Error) -> String {
 
 /// Normalizes and parses JSON that failed strict deserialization.
 fn parse_leniently<T: Validate>(json: &str, nulls: Nulls) -> Result<T, Problem> {
-    let value = parse_with_path(&match normalize(json, Nulls::Drop) {
+    let value: T = parse_with_path(&match normalize(json, Nulls::Drop) {
         json if T::REPAIRS_VALUES => repair_values(json),
         json => json,
     })?;
     if nulls == Nulls::Drop {
         return Ok(value);
     }
+    drop(value);
+
     // In a PATCH, null could mean either "clear" or "leave unchanged", so reject it instead of
     // guessing.
     parse_with_path(&normalize(json, Nulls::Keep)).map_err(|problem| {
@@ -103,11 +106,11 @@ fn parse_leniently<T: Validate>(json: &str, nulls: Nulls) -> Result<T, Problem> 
 /// Parses JSON while tracking the path, so that an error can name the invalid field.
 fn parse_with_path<T: Validate>(json: &str) -> Result<T, Problem> {
     let mut deserializer = serde_json::Deserializer::from_str(json);
-    match serde_path_to_error::deserialize::<_, Body<T>>(&mut deserializer) {
+    match with_path::<_, Body<T>>(&mut deserializer) {
         Ok(Body(value)) => Ok(value),
         // The input is well-formed JSON, so any error is a schema mismatch.
         Err(error) => {
-            let parse = |json: &str| serde_json::from_slice::<Body<T>>(json.as_bytes()).map(drop);
+            let parse = |json: &str| from_slice::<Body<T>>(json.as_bytes()).map(drop);
             Err(Shape { parse, usage: T::USAGE }.explain(&error))
         }
     }

@@ -26,7 +26,11 @@ pub(super) fn normalize(mut json: &str, nulls: Nulls) -> String {
         json = rest;
 
         match token.as_bytes().first() {
-            None => return out,
+            None => {
+                // A single longer number doubles the capacity.
+                out.shrink_to_fit();
+                return out;
+            }
             Some(b'"') => {
                 string_start = out.len();
                 out.push_str(token);

@@ -120,6 +120,11 @@ pub fn read_form(bytes: &[u8]) -> Option<Pairs> {
 /// them. Returns `None` if the body is not an object, a parameter is not a string, or there are
 /// more than [`PARAMETERS_MAX`] parameters.
 pub fn read_json(op: &MomOperation, bytes: &[u8]) -> Option<Pairs> {
+    // The parser would quote a whole string in its error.
+    if !bytes.trim_ascii_start().starts_with(b"{") {
+        return None;
+    }
+
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let pairs = reader.deserialize_map(FieldsVisitor(op)).ok()?;
     reader.end().ok().map(|()| pairs)
