@@ -55,6 +55,18 @@ impl<'a> ApiExtractor<'a> for Auth {
     }
 }
 
+/// Like [`Auth`], but rejects everyone except administrators. It is for routes whose bodies are
+/// too costly to parse for other users.
+pub struct AdminAuth(pub Auth);
+
+impl<'a> FromRequest<'a> for AdminAuth {
+    async fn from_request(request: &'a Request, body: &mut RequestBody) -> poem::Result<Self> {
+        let auth = Auth::from_request(request, body, ExtractParamOptions::default()).await?;
+        auth.app.broker.access.confirm_admin(&auth.caller).await.map_err(Problem::from)?;
+        Ok(Self(auth))
+    }
+}
+
 /// An extractor for public routes. Credentials are optional, but invalid ones are rejected.
 pub struct OptionalAuth {
     /// The caller, if the request has credentials.

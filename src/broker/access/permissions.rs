@@ -542,7 +542,10 @@ impl Access {
 
     /// Fails if the caller is not an administrator. Before failing, it checks with the acceptors
     /// that the local user record is current (NotFoundRequiresQuorum).
-    pub(crate) async fn confirm_admin(&self, caller: &Caller) -> BrokerResult<()> {
+    ///
+    /// # Errors
+    /// Returns `Forbidden`, or the error of that check.
+    pub async fn confirm_admin(&self, caller: &Caller) -> BrokerResult<()> {
         self.records.look_up(&[user_key(&caller.name)], || self.require_admin(caller)).await
     }
 

@@ -436,6 +436,21 @@ def test_body_limit_applies_to_users_but_not_to_a_restore(sandbox, saved):
     node.register("mallory").expect(413, "POST", "/v1/backup/imports", {"name": "x" * 1024})
 
 
+@pytest.mark.gate
+def test_import_is_parsed_only_for_an_administrator(sandbox):
+    node = sandbox.node().start()
+    admin = node.register("alice")
+    user = node.register("mallory")
+
+    for path in ["/v1/definitions/imports", "/v1/backup/imports"]:
+        admin.expect(422, "POST", path, {"unknown": 1})
+        user.expect(403, "POST", path, {"unknown": 1})
+
+    schedule = {"name": "s", "queue": "q", "cron": "0," * 200 + "0 * * * *", "message": {"body": "x"}}
+    response = admin.request("POST", "/v1/definitions/imports", {"definitions": {"schedules": [schedule]}})
+    assert response.status == 422 and "at most 256 characters" in response.text
+
+
 def test_backup_replaces_only_backups(node, client, tmp_path):
     call, file, link = api(node), tmp_path / "backup", tmp_path / "link"
     file.write_text("previous")

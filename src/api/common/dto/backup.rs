@@ -10,7 +10,7 @@ use tertulia_api_types::impl_schema;
 use tertulia_api_types::messages::OutgoingMessage;
 use tertulia_api_types::objects::{Strict, non_null, objects};
 use tertulia_api_types::schemas::inline;
-use tertulia_base::limits::KEY_CHARS_MAX;
+use tertulia_base::limits::{CRON_CHARS_MAX, KEY_CHARS_MAX};
 use tertulia_broker::backup::{Content, Definitions, Message, PAGE_MESSAGES_MAX};
 use tertulia_broker::schedules::ParentName;
 use tertulia_protocol::message::trace::is_traceparent;
@@ -133,6 +133,11 @@ impl Validate for DefinitionsImportRequest {
         }
 
         for schedule in schedules {
+            if schedule.cron.len() > CRON_CHARS_MAX {
+                let message = format!("must have at most {CRON_CHARS_MAX} characters");
+                violations.add(&path("schedules", &schedule.name, "cron"), message, "length");
+            }
+
             check_content(
                 violations,
                 &path("schedules", &schedule.name, "message"),

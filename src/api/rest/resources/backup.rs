@@ -1,7 +1,7 @@
 //! Exports and imports of definitions and messages, from which a client builds a backup.
 
 use poem_openapi::OpenApi;
-use tertulia_api_common::auth::Auth;
+use tertulia_api_common::auth::{AdminAuth, Auth};
 use tertulia_api_common::body::{EmptyResponse, JsonBody, JsonResponse};
 use tertulia_api_common::dto::backup::{
     DefinitionsExport, DefinitionsImportRequest, ExportedDefinitions, ExportedMessage,
@@ -38,7 +38,7 @@ impl BackupRoutes {
     #[oai(path = "/definitions/imports", method = "post", operation_id = "import_definitions")]
     async fn import_definitions(
         &self,
-        auth: Auth,
+        AdminAuth(auth): AdminAuth,
         JsonBody(body): JsonBody<DefinitionsImportRequest>,
     ) -> Result<EmptyResponse, Problem> {
         let backups = &auth.app.broker.backups;
@@ -74,7 +74,7 @@ impl BackupRoutes {
     #[oai(path = "/backup/imports", method = "post", operation_id = "import_messages")]
     async fn import_messages(
         &self,
-        auth: Auth,
+        AdminAuth(auth): AdminAuth,
         JsonBody(body): JsonBody<MessagesImportRequest>,
     ) -> Result<EmptyResponse, Problem> {
         let MessagesImportRequest { kind, name, restore_id, first_index, messages } = body;
