@@ -100,6 +100,7 @@ fn long_strings_are_not_copied_into_errors() {
         ("bodies", r#"{"messages":[{"attributes":"@"}]}"#),
         ("bodies", r#"{"messages":[{"attributes":{"@":0}}]}"#),
         ("bodies", r#"{"messages":[{"delay_seconds":1e5,"group_id":null,"body":"@"}]}"#),
+        ("bodies", r#"{"messages":[{"deliver_at":"@"}]}"#),
         ("bodies", r#"{"lease_seconds":"@"}"#),
         ("bodies", r#"{"ordering":"@"}"#),
         ("bodies", r#"{"roles":["@"]}"#),

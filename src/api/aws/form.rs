@@ -5,6 +5,8 @@ use crate::json::{VALUES_MAX, too_many_values};
 use poem::http::Uri;
 use serde_json::{Map, Value};
 use tertulia_api_httpd::uri::percent_decode;
+use tertulia_api_types::batch_item::first_chars;
+use tertulia_base::limits::KEY_CHARS_MAX;
 
 pub(crate) type Object = Map<String, Value>;
 
@@ -36,6 +38,7 @@ pub(crate) fn parse(uri: &Uri, body: &[u8], parts_max: usize) -> Result<Object, 
         }
 
         insert(&mut root, &name, decode(value)?, parts_max).ok_or_else(|| {
+            let name = first_chars(&name, KEY_CHARS_MAX);
             AwsError::invalid_parameter_value(format!(
                 "the parameter {name} is repeated or nested too deeply; remove it"
             ))

@@ -107,6 +107,11 @@ fn parse_datetime(text: &str) -> Option<OffsetDateTime> {
         return Some(datetime);
     }
 
+    // Do not copy a text that is too long to match.
+    if text.len() > "2026-01-02 04:04:05 +0100".len() {
+        return None;
+    }
+
     let ruby = format_description!(
         "[year]-[month]-[day] [hour]:[minute]:[second] [offset_hour sign:mandatory][offset_minute]"
     );
