@@ -545,6 +545,7 @@ impl Access {
     ///
     /// # Errors
     /// Returns `Forbidden`, or the error of that check.
+    #[inline]
     pub async fn confirm_admin(&self, caller: &Caller) -> BrokerResult<()> {
         self.records.look_up(&[user_key(&caller.name)], || self.require_admin(caller)).await
     }
