@@ -21,9 +21,23 @@ async fn coalesced_sends_keep_senders_keys_and_outcomes() {
     let outcomes = join_all(sends.map(send)).await;
     let is_new =
         |outcome: &StoreOutcome| matches!(outcome, StoreOutcome::Done { is_duplicate: false, .. });
-    assert!(outcomes[..20].iter().all(is_new), "{outcomes:?}");
-    assert!(matches!(outcomes[20], StoreOutcome::Done { is_duplicate: true, .. }), "{outcomes:?}");
-    assert_eq!(outcomes[21], StoreOutcome::NotStored(ReplicaError::ContentConflict));
+    assert!(outcomes[..10].iter().chain(&outcomes[11..20]).all(is_new), "{outcomes:?}");
+
+    // The three sends with one key are concurrent, so any of them may be stored first.
+    let conflict = StoreOutcome::NotStored(ReplicaError::ContentConflict);
+    let winner = match [&outcomes[10], &outcomes[20], &outcomes[21]] {
+        [new, StoreOutcome::Done { is_duplicate: true, .. }, other]
+        | [StoreOutcome::Done { is_duplicate: true, .. }, new, other]
+            if is_new(new) && *other == conflict =>
+        {
+            "user-10"
+        }
+        [first, second, new] if is_new(new) && *first == conflict && *second == conflict => {
+            "user-99"
+        }
+        _ => panic!("{outcomes:?}"),
+    };
+
     // The sends waited only for a majority, so the dispatcher may lag behind. Only an empty
     // response proves that the queue is drained (EmptyRequiresMajority).
     let mut deliveries = Vec::new();
@@ -33,7 +47,10 @@ async fn coalesced_sends_keep_senders_keys_and_outcomes() {
         deliveries.extend(batch);
     }
     assert_eq!(deliveries.len(), 20);
-    assert!(deliveries.iter().all(|it| it.content == content(it.header.sender_name.as_str())));
+    for delivery in deliveries {
+        let sender = delivery.header.sender_name.as_str();
+        assert!(delivery.content == content(if sender == "user-10" { winner } else { sender }));
+    }
 }
 
 /// The other two replicas form a majority on their own. If they could respond before the local
