@@ -446,9 +446,19 @@ def test_import_is_parsed_only_for_an_administrator(sandbox):
         admin.expect(422, "POST", path, {"unknown": 1})
         user.expect(403, "POST", path, {"unknown": 1})
 
-    schedule = {"name": "s", "queue": "q", "cron": "0," * 200 + "0 * * * *", "message": {"body": "x"}}
-    response = admin.request("POST", "/v1/definitions/imports", {"definitions": {"schedules": [schedule]}})
+
+@pytest.mark.gate
+def test_long_cron_expression_is_restored_but_not_imported(sandbox):
+    admin = sandbox.node().start().register("alice")
+    admin.expect(201, "PUT", "/v1/queues/q", {})
+    cron = "0," * 200 + "0 * * * *"
+    definitions = {"schedules": [{"name": "s", "queue": "q", "cron": cron, "message": {"body": "x"}}]}
+
+    response = admin.request("POST", "/v1/definitions/imports", {"definitions": definitions})
     assert response.status == 422 and "at most 256 characters" in response.text
+
+    admin.expect(204, "POST", "/v1/definitions/imports", {"definitions": definitions, "restore": True})
+    assert cron in admin.request("GET", "/v1/queues/q/schedules/s").text
 
 
 def test_backup_replaces_only_backups(node, client, tmp_path):

@@ -132,8 +132,10 @@ impl Validate for DefinitionsImportRequest {
             }
         }
 
+        // An import into 0.3 could store a longer expression, and its backup must still restore.
+        let is_restore = self.restore == Some(true);
         for schedule in schedules {
-            if schedule.cron.len() > CRON_CHARS_MAX {
+            if !is_restore && schedule.cron.len() > CRON_CHARS_MAX {
                 let message = format!("must have at most {CRON_CHARS_MAX} characters");
                 violations.add(&path("schedules", &schedule.name, "cron"), message, "length");
             }
