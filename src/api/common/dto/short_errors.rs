@@ -10,10 +10,13 @@ use serde::de::{
 };
 use std::fmt;
 use tertulia_api_types::batch_item::first_chars;
+use tertulia_base::limits::{ATTRIBUTE_KEY_BYTES_MAX, TAG_KEY_CHARS_MAX};
 
 /// How much of a name or string an error quotes, and how much of a key is read. Every valid key is
 /// shorter, so validation still rejects one that was truncated.
 const QUOTE_CHARS_MAX: usize = 1_024;
+const _: () = assert!(QUOTE_CHARS_MAX > ATTRIBUTE_KEY_BYTES_MAX);
+const _: () = assert!(QUOTE_CHARS_MAX > TAG_KEY_CHARS_MAX);
 
 /// Like [`serde_json::from_slice`], but with short errors.
 ///
