@@ -103,6 +103,7 @@ fn long_strings_are_not_copied_into_errors() {
         ("bodies", r#"{"messages":[{"deliver_at":"@"}]}"#),
         ("bodies", r#"{"lease_seconds":"@"}"#),
         ("bodies", r#"{"ordering":"@"}"#),
+        ("bodies", r#"{"password":"@","roles":null}"#),
         ("bodies", r#"{"roles":["@"]}"#),
         ("bodies", r#"{"roles":[{"admin":"@"}]}"#),
         ("sqs_json", "AmazonSQS.SendMessage\n{\"MessageAttributes\":\"@\"}"),

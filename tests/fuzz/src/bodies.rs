@@ -3,7 +3,7 @@
 
 use super::with_alloc_limit;
 use std::io::Write as _;
-use tertulia_api_common::dto::decode::decode;
+use tertulia_api_common::dto::decode::{Nulls, decode, decode_with};
 use tertulia_api_common::legacy::find_operation;
 use tertulia_api_rest::legacy::{read_form, read_json};
 use tertulia_api_types::messages::SendRequest;
@@ -41,7 +41,7 @@ pub fn check(input: &[u8]) {
     with_alloc_limit(bytes_max, || drop(decode::<SendRequest>(&body)));
     with_alloc_limit(bytes_max, || drop(decode::<SettlementRequest>(&body)));
     with_alloc_limit(bytes_max, || drop(decode::<SubscriptionConfig>(&body)));
-    with_alloc_limit(bytes_max, || drop(decode::<UserPatch>(&body)));
+    with_alloc_limit(bytes_max, || drop(decode_with::<UserPatch>(&body, Nulls::Keep)));
 
     let publish = find_operation("POST", "/publishMessage").unwrap();
     // Decoding `+` and `%` takes up to three times the size of a value. Each invalid UTF-8 byte then

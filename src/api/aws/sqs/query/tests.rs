@@ -80,3 +80,12 @@ fn json_response_has_the_structure_of_the_xml() {
     }});
     assert_eq!(serde_json::from_slice::<Value>(&body).unwrap(), expected);
 }
+
+#[test]
+fn error_quotes_only_the_start_of_a_long_name() {
+    let name = "n".repeat(100_000);
+    let error = parse_body(&format!("Action=TagQueue&{name}=1&{name}=2")).unwrap_err();
+
+    // A long message is truncated, which would drop the remedy.
+    assert!(error.message.ends_with("; remove it"), "{}", error.message);
+}
