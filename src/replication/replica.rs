@@ -270,8 +270,17 @@ impl Replica {
         cell: &StreamCell,
         f: impl FnOnce(&mut Stream, u64) -> T,
     ) -> T {
+        self.try_with_state(cell, f).unwrap_or_else(|| tasks::interrupt())
+    }
+
+    /// Like [`Self::with_state`], but returns `None` if the cell is poisoned or loses a page.
+    pub(super) fn try_with_state<T>(
+        &self,
+        cell: &StreamCell,
+        f: impl FnOnce(&mut Stream, u64) -> T,
+    ) -> Option<T> {
         let (now_ms, offset) = self.clocks();
-        cell.decide(|stream| {
+        cell.try_decide(|stream| {
             stream.set_clock(offset, now_ms);
             stream.limit_unhashed_changes(now_ms);
             f(stream, now_ms)

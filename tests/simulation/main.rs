@@ -530,15 +530,16 @@ fn seeds() {
 /// Runs seeds outside the default range that exposed rare bugs: a purge that only one replica
 /// applied (331), a retry through a node with a slow clock (421), a keyed publish on a node with an
 /// outdated layout (459), a restart with one wrong clock and one unknown clock (513), a node that
-/// never learned the new layout (1043), a layout change that waited for lost members (1415), and a
-/// data directory that was created before its node joined (1613).
+/// never learned the new layout (1043), a layout change that waited for lost members (1415), a data
+/// directory that was created before its node joined (1613), and an index page that was lost during
+/// a shutdown (941282884).
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow")]
 fn seeds_that_once_failed() {
     if env_number("SIM_SEED").is_some() {
         return;
     }
-    for seed in [331, 421, 459, 513, 1_043, 1_415, 1_613] {
+    for seed in [331, 421, 459, 513, 1_043, 1_415, 1_613, 941_282_884] {
         let report = run_in_subprocess(seed, &[]);
         assert!(report.violations.is_empty(), "{report:#?}");
     }

@@ -7,8 +7,10 @@ use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
 use tertulia_base::memory::IndexLimits;
 use tertulia_base::names::QueueName;
 use tertulia_base::tasks::catch_interruption;
+use tertulia_broker::messages::consumers::ConsumerOptions;
 use tertulia_broker::{
-    Body, Broker, Caller, Durability, OutgoingMessage, QueueChange, ReceiveRequest, Source,
+    Body, Broker, Caller, Consumer, Durability, FlowControl, OutgoingMessage, QueueChange,
+    ReceiveRequest, Source, SourceName,
 };
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::MemoryUse;
@@ -79,6 +81,20 @@ impl Backlog {
         self.cluster.disks[self.node].with_scratch(|it| it.corrupt(1));
     }
 
+    /// Opens a push consumer that holds one message, with a lease that outlasts the test.
+    async fn open_consumer(&self) -> Consumer {
+        let options = ConsumerOptions {
+            source: SourceName::Queue("jobs".into()),
+            lease_seconds: Some(600),
+            flow_control: FlowControl::Unsettled(1),
+        };
+        let consumers = &self.cluster.broker(self.node).consumers;
+        let mut consumer = consumers.consume(self.ana.clone(), options).await.unwrap();
+
+        consumer.next().await.unwrap();
+        consumer
+    }
+
     /// Receives and acknowledges `count` messages through a node.
     async fn consume(&self, node: usize, count: usize) {
         let receiver = &self.cluster.broker(node).receiver;
@@ -146,6 +162,35 @@ async fn link_pass_ends_without_unwinding_after_a_lost_page() {
     }
     drop(cell);
     backlog.consume(0, MESSAGES).await;
+}
+
+/// Like a link pass, a consumer may be dropped by a task that is unwinding.
+#[tokio::test]
+async fn dropped_consumer_releases_its_message_after_a_lost_page() {
+    let mut backlog = Backlog::new(1).await;
+    let replica = backlog.start().await;
+    let consumer = backlog.open_consumer().await;
+
+    backlog.lose_pages(&replica).await;
+    assert!(catch_interruption(async { drop(consumer) }).await.is_some());
+    assert!(replica.loaded_cell(backlog.stream).is_none(), "the loss should have been detected");
+
+    backlog.consume(0, MESSAGES).await;
+}
+
+#[tokio::test]
+async fn node_with_a_consumer_stops_in_order_after_a_lost_page() {
+    let mut backlog = Backlog::new(1).await;
+    let replica = backlog.start().await;
+    let _consumer = backlog.open_consumer().await;
+    let old_cell = Arc::downgrade(&replica.loaded_cell(backlog.stream).unwrap());
+
+    backlog.lose_pages(&replica).await;
+    assert!(catch_interruption(backlog.cluster.stop_node(0)).await.is_some());
+
+    // Detaching the consumer's lease has loaded the stream again.
+    let new_cell = Arc::downgrade(&replica.loaded_cell(backlog.stream).unwrap());
+    assert!(!new_cell.ptr_eq(&old_cell), "the loss should have been detected");
 }
 
 #[tokio::test]

@@ -128,6 +128,9 @@ impl ActiveLeases {
     /// Returns the remaining time of each lease in milliseconds, according to the local replica
     /// only. The value is 0 for a settled or released lease, and `None` if the replica does not
     /// know.
+    ///
+    /// A lost index page does not interrupt the caller, because consumers call this when they are
+    /// dropped and when the node stops.
     pub fn remaining_lease_ms(
         &self,
         stream: Generation,
@@ -135,10 +138,14 @@ impl ActiveLeases {
         leases: &[SettleItem],
     ) -> Vec<Option<u64>> {
         let replica = &self.ctx.replica;
-        let Some(cell) = replica.loaded_cell(stream) else { return vec![None; leases.len()] };
-        replica.with_state(&cell, |state, now_ms| {
+        let look_up = |state: &mut Stream, now_ms| {
             leases.iter().map(|lease| remaining_ms(state, reader, lease, now_ms)).collect()
-        })
+        };
+
+        replica
+            .loaded_cell(stream)
+            .and_then(|cell| replica.try_with_state(&cell, look_up))
+            .unwrap_or_else(|| vec![None; leases.len()])
     }
 }
 
