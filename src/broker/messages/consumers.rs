@@ -321,8 +321,7 @@ impl ConsumerState {
             if tasks.catch(work).await.is_err()
                 && let Some(consumer) = consumer.upgrade()
             {
-                let reason = "an internal error stopped the consumer; reconnect";
-                consumer.reject(BrokerError::Overloaded { reason });
+                consumer.stop_after_internal_error();
             }
         };
         self.consumers.ctx.tasks.spawn(OnStop::Ignore, Box::pin(watched));
@@ -381,6 +380,12 @@ impl ConsumerState {
         let reason = StopReason::Rejected(error);
         self.stop(reason.clone());
         reason
+    }
+
+    /// Stops delivery after a panic or a lost index page, for which the client is not to blame.
+    fn stop_after_internal_error(&self) {
+        let reason = "an internal error stopped the consumer; reconnect";
+        self.reject(BrokerError::Overloaded { reason });
     }
 
     fn stop_reason(&self) -> Option<StopReason> {
@@ -567,6 +572,9 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.stop_after_internal_error();
+        }
         drop(self.0.close(CloseMode::Disconnected));
     }
 }

@@ -4,6 +4,7 @@ use crate::messages::sources::Source;
 use crate::testing::{TestClock, broker_and_clock, log_in, user};
 use crate::{Action, Body, Broker, Caller, OutgoingMessage, QueueChange, Settlement};
 use tertulia_base::rules::{Rule, without};
+use tertulia_base::tasks::{catch_interruption, interrupt};
 use tertulia_protocol::record::Permission;
 
 struct Fixture {
@@ -372,6 +373,22 @@ async fn leases_outlive_a_stopping_node_and_expire_without_a_failure() {
     let redelivered: Vec<_> =
         fixture.receive(10).await.into_iter().map(|it| (it.id, it.failure_count)).collect();
     assert_eq!(redelivered, [(waiting.id, 0)]);
+}
+
+#[tokio::test]
+async fn interrupted_consumer_does_not_count_a_failure() {
+    let fixture = setup().await;
+    fixture.send(1).await;
+    let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(1)).await;
+    next(&mut consumer).await.unwrap();
+
+    let connection = async move {
+        let _consumer = consumer;
+        interrupt();
+    };
+    assert!(catch_interruption(connection).await.is_none());
+
+    assert_eq!(fixture.receive(1).await[0].failure_count, 0);
 }
 
 #[tokio::test]
