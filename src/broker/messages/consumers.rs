@@ -572,9 +572,12 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
+        // A panic is excused like a lost index page. It is a bug in the broker, which raises an
+        // alert, and counting it would dead-letter healthy messages of every queue on the connection.
         if std::thread::panicking() {
             self.0.stop_after_internal_error();
         }
+
         drop(self.0.close(CloseMode::Disconnected));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | Why the consumer closed | Its unsettled messages |
 //! | --- | --- |
-//! | The client left in an orderly way, or the broker rejected it | are requeued |
+//! | The client left in an orderly way, or the broker rejected it or had an internal error | are requeued |
 //! | The node is stopping | stay leased for one more lease duration, which may expire without a failure (DetachedLeasesAreNotFailures) |
 //! | The connection broke, with one message | count a failure |
 //! | The connection broke, with several | are returned, and are suspects the second time (SuspectsAreDeliveredAlone) |
