@@ -1,7 +1,10 @@
 //! Tests full nodes whose indexes do not fit in memory: lost pages, full disks and slow loads.
 
 use common::node_cluster::Cluster;
+use futures_util::{SinkExt as _, StreamExt as _};
+use serde_json::{Value, json};
 use std::sync::Arc;
+use std::time::Duration;
 use tertulia_api_server::Readiness;
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
 use tertulia_base::memory::IndexLimits;
@@ -17,6 +20,11 @@ use tertulia_protocol::stream::MemoryUse;
 use tertulia_replication::maintenance::link_backlog::LinkBacklog;
 use tertulia_replication::maintenance::links::{Link, Provenance};
 use tertulia_replication::replica::Replica;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
 const MESSAGES: usize = 100;
 const CACHE_BYTES: usize = 16 << 10;
@@ -115,6 +123,48 @@ impl Backlog {
     }
 }
 
+/// A WebSocket connection to a node.
+struct Socket(WebSocketStream<TcpStream>);
+
+impl Socket {
+    async fn connect(cluster: &Cluster, node: usize) -> Self {
+        let address = cluster.node(node).local_addr();
+        let token = cluster.log_in(node, "ana").await;
+
+        let mut request = format!("ws://{address}/v1/connect").into_client_request().unwrap();
+        let headers = request.headers_mut();
+        headers.insert("sec-websocket-protocol", "tertulia.v1".parse().unwrap());
+        headers.insert("authorization", format!("Bearer {token}").parse().unwrap());
+
+        let stream = TcpStream::connect(address).await.unwrap();
+        Self(tokio_tungstenite::client_async(request, stream).await.unwrap().0)
+    }
+
+    /// Asks for one message of a queue, with a lease that outlasts the test.
+    async fn subscribe(&mut self, queue: &str) {
+        let frame = json!({
+            "op": "subscribe", "ref": queue, "queue": queue, "credit": 1, "lease_seconds": 600,
+        });
+        self.0.send(Message::text(frame.to_string())).await.unwrap();
+    }
+
+    /// Returns the next pushed message, or `None` once the connection has ended.
+    async fn next_message(&mut self) -> Option<Value> {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        loop {
+            let next = timeout_at(deadline, self.0.next()).await;
+            let frame = next.expect("timed out waiting for a frame")?.ok()?;
+            let Message::Text(text) = frame else { continue };
+
+            let frame: Value = serde_json::from_str(&text).unwrap();
+            if frame["event"] == "message" {
+                return Some(frame);
+            }
+            assert_eq!(frame["status"], 200, "{frame}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn lost_page_interrupts_a_request_and_reloads_only_its_stream() {
     let mut backlog = Backlog::new(1).await;
@@ -176,6 +226,35 @@ async fn dropped_consumer_releases_its_message_after_a_lost_page() {
     assert!(replica.loaded_cell(backlog.stream).is_none(), "the loss should have been detected");
 
     backlog.consume(0, MESSAGES).await;
+}
+
+#[tokio::test]
+async fn websocket_counts_no_failure_in_another_queue_after_a_lost_page() {
+    let mut backlog = Backlog::new(1).await;
+    // The pages of `other` must stay in the cache, so that only `jobs` loses any.
+    backlog.cluster.indexes.cache_bytes = 16 << 20;
+    let replica = backlog.start().await;
+    let Backlog { cluster, ana, .. } = &backlog;
+    cluster.send_as(0, ana, "other").await.unwrap();
+
+    let mut socket = Socket::connect(cluster, 0).await;
+    socket.subscribe("other").await;
+    socket.next_message().await.unwrap();
+
+    // If a background task finds the loss first, the connection survives, and gets another turn.
+    for turn in 1.. {
+        backlog.lose_pages(&replica).await;
+        socket.subscribe("jobs").await;
+        if socket.next_message().await.is_none() {
+            break;
+        }
+        assert!(turn < 30, "a lost page should have ended the connection");
+    }
+
+    let request = ReceiveRequest { max_messages: 1, wait_seconds: 20, ..ReceiveRequest::default() };
+    let receiver = &cluster.broker(0).receiver;
+    let received = receiver.receive(ana, Source::Queue("other"), request, || ()).await.unwrap();
+    assert_eq!((received[0].receive_count, received[0].failure_count), (2, 0));
 }
 
 #[tokio::test]
